@@ -55,7 +55,6 @@ pub use admission::Ticket;
 pub use blocks::Blocks;
 pub use export::Exported;
 use failed_shapes::FailedShapes;
-use lookup_cache::LookupCache;
 use recent_results::RecentResults;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
@@ -360,7 +359,7 @@ impl<S: QueryBackend> Querier<S> {
             shares_searches: true,
             decoder: Arc::new(decoding::Decoder::new()),
             failed_trials: Arc::default(),
-            preflight_caches: Arc::new([(); 2].map(|()| LookupCache::new(preflights::TTL))),
+            preflight_caches: Arc::new([(); 2].map(|()| preflights::Cache::new())),
             recent_results: Arc::default(),
             reuses_results: false,
             workload: Workload::Interactive,

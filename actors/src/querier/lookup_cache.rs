@@ -67,6 +67,11 @@ impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
         Ok(Some(result))
     }
 
+    /// The result of a lookup that has finished, if it serves a query with this arrival.
+    pub(super) fn known(&self, sql: &str, arrival: Instant) -> Option<T> {
+        self.entries().get(sql).filter(|entry| entry.serves(arrival, self.ttl))?.result.get().cloned()
+    }
+
     pub(super) fn remove(&self, sql: &str) {
         self.entries().remove(sql);
     }

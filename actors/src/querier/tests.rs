@@ -193,6 +193,23 @@ async fn later_viewers_share_preflights_and_later_evaluations_do_only_on_a_large
     assert_eq!(executions_for_two(&rule).await, 1);
 }
 
+#[tokio::test]
+async fn concurrent_queries_reduce_a_list_of_links_only_once() {
+    let querier = querier(Some(Ok(b"[\"result\"]\n[\"String\"]\n[\"[(9,5,3,1,0,0,0)]\"]\n"))).await;
+    let rollups = Some(Progress { minutes_until: NOW.now_seconds / 60 * 60, ..Progress::default() });
+    let state = metaflow_query::StoreState { rollups, ..Default::default() };
+    let Ok(metaflow_query::Compiled::Select(Statement { mut preflights, .. })) =
+        metaflow_query::compile_with(SQL, &NOW, state)
+    else {
+        panic!("not a statement");
+    };
+    preflights.retain(metaflow_query::Preflight::returns_list);
+    let (first, second) =
+        tokio::join!(querier.run_preflights(&preflights), querier.run_preflights(&preflights));
+    let [first, second] = [first, second].map(|it| it.unwrap().remove(&preflights[0]).unwrap());
+    assert!(first.contains('9') && Arc::ptr_eq(&first, &second), "{first}");
+}
+
 /// A querier whose store hangs, as does the flush of names, which notifies. Requests are overdue.
 async fn with_buffered_requests() -> (Querier<FakeBackend>, Arc<Notify>) {
     let (demand, flushing) = (Demand::default(), Arc::new(Notify::new()));

@@ -172,7 +172,7 @@ pub(crate) async fn in_state(
         for preflight in statement.preflights {
             let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));
             let [result] = rows.concat().try_into().unwrap_or_else(|_| panic!("{query}: {rows:?}"));
-            state.preflights.insert(preflight, result.into());
+            state.preflights.insert(preflight.clone(), preflight.result(&result));
         }
     }
 }

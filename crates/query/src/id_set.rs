@@ -22,15 +22,16 @@ pub struct IdSet {
     pub(crate) sql: String,
     /// Whether each ID comes with its kind.
     pub(crate) pairs: bool,
-    /// Without this, the subquery returns one array for some exact names.
-    pub(crate) search: Option<Search>,
+    pub(crate) form: Form,
 }
 
-/// Describes a subquery that compares all names of some kinds, and returns a row for each match.
+/// What the subquery of an [`IdSet`] does.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Search {
-    /// A condition on `kind`.
-    pub(crate) kinds: String,
+pub(crate) enum Form {
+    /// It returns one array for some exact names. `condition` selects their dictionary rows.
+    Names { condition: String },
+    /// It compares all names of some kinds, and returns a row for each match. `kinds` selects those.
+    Search { kinds: String },
 }
 
 /// The IDs of an [`IdSet`], as the text of an array.
@@ -43,15 +44,19 @@ impl IdSet {
 
     /// A statement for one row: the number of names that were searched, and a string for [`Ids::parse`].
     pub fn lookup(&self) -> Statement {
-        let sql = match &self.search {
-            None => format!("SELECT 0, substring(toString(({})), 1, {LITERAL_BYTES_MAX})", self.sql),
+        let element = if self.pairs { "(kind, id)" } else { "id" };
+        let sql = match &self.form {
+            Form::Names { condition } => format!(
+                "SELECT 0, substring(toString(groupArray({element})), 1, {LITERAL_BYTES_MAX}) \
+                 FROM {DICTIONARY} WHERE {condition}"
+            ),
             // An ID takes at least two bytes, so a result that reaches the limit is also cut off. Sorting
             // lets identical queries stay identical.
-            Some(Search { kinds }) => format!(
+            Form::Search { kinds } => format!(
                 "SELECT (SELECT count() FROM (SELECT 1 FROM {DICTIONARY} WHERE {kinds} LIMIT {})), \
-                 substring(toString(arraySort(groupArray({}))), 1, {SEARCH_BYTES_MAX}) FROM ({} LIMIT {})",
+                 substring(toString(arraySort(groupArray({element}))), 1, {SEARCH_BYTES_MAX}) \
+                 FROM ({} LIMIT {})",
                 Self::MANY_NAMES,
-                if self.pairs { "(kind, id)" } else { "id" },
                 self.sql,
                 SEARCH_BYTES_MAX / 2,
             ),
@@ -66,21 +71,21 @@ impl IdSet {
 
     /// Whether its cost and its result grow with the number of names.
     pub fn is_search(&self) -> bool {
-        self.search.is_some()
+        matches!(self.form, Form::Search { .. })
     }
 
     /// Replaces the subquery with its result in the text of its statement, unless that gets too long.
     pub fn inline(&self, ids: &Ids, sql: &mut String) {
         let element = if self.pairs { "Tuple(UInt8, UInt32)" } else { "UInt32" };
         let each = || format!("arrayJoin(CAST(materialize('{}'), 'Array({element})'))", ids.0);
-        let result = match &self.search {
+        let result = match &self.form {
             _ if !ids.is_empty() && ids.0.len() <= LITERAL_BYTES_MAX => format!("({})", ids.0),
             // An empty literal has no type. Services that are named by their address have no IDs.
-            None if ids.is_empty() => format!("(CAST('[]', 'Array({element})'))"),
-            None => return,
+            Form::Names { .. } if ids.is_empty() => format!("(CAST('[]', 'Array({element})'))"),
+            Form::Names { .. } => return,
             // A set of two columns is four times as fast as one of tuples.
-            Some(_) if self.pairs => format!("(SELECT untuple({}))", each()),
-            Some(_) => format!("(SELECT {})", each()),
+            Form::Search { .. } if self.pairs => format!("(SELECT untuple({}))", each()),
+            Form::Search { .. } => format!("(SELECT {})", each()),
         };
         let subquery = format!("({})", self.sql);
         if sql.len() + sql.matches(&subquery).count() * result.len() <= INLINED_BYTES_MAX {

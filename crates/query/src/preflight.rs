@@ -9,9 +9,9 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use crate::{IdSet, ResultColumn, Statement};
+use crate::{IdSet, ResultColumn, Statement, render::counting::open::choice};
 
-/// Longer results are cut off, and not used. This is enough for the sides of 8,000 servers and links.
+/// Longer results are not used. This is enough for the sides of 8,000 servers and links.
 pub(crate) const RESULT_BYTES_MAX: usize = 192 << 10;
 
 /// A query for one string.
@@ -19,6 +19,15 @@ pub(crate) const RESULT_BYTES_MAX: usize = 192 << 10;
 pub struct Preflight {
     pub(crate) sql: String,
     pub(crate) id_sets: Vec<IdSet>,
+    pub(crate) returns: Returns,
+}
+
+/// What a preflight's string is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Returns {
+    Result,
+    /// The links of the open minutes, whose sides remain to be chosen.
+    OpenLinks,
 }
 
 /// The results of the preflights that have run.
@@ -28,6 +37,19 @@ impl Preflight {
     pub fn statement(&self) -> Statement {
         let statement = Statement::new(self.sql.clone(), ResultColumn::tags(&["result"]), 1);
         Statement { id_sets: self.id_sets.clone(), ..statement }
+    }
+
+    /// Whether its string grows with the fleet, so that [`Self::result`] can take a fraction of a second.
+    pub fn returns_list(&self) -> bool {
+        self.returns != Returns::Result
+    }
+
+    /// The entry of [`PreflightResults`] for the string that the query returned.
+    pub fn result(&self, returned: &str) -> Arc<str> {
+        match self.returns {
+            Returns::Result => returned.into(),
+            Returns::OpenLinks => choice::choose(returned).unwrap_or_default().into(),
+        }
     }
 
     /// Identifies the query.

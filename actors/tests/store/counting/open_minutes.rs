@@ -1,9 +1,16 @@
 //! The minutes that the job has not reached may count too little, but nothing twice.
 
 use metaflow_actors::store::Store;
-use metaflow_query::{StoreState, rollup::Progress};
+use metaflow_query::{Compiled, Request, StoreState, compile_with, rollup::Progress};
 use metaflow_schema::enums::L7Protocol;
-use metaflow_schema::enums::ObservationPoint::{Client, Server};
+use metaflow_schema::enums::ObservationPoint::{Client, Rest, Server};
+use proptest::{
+    bool::weighted,
+    collection::vec,
+    sample::select,
+    strategy::{Strategy, ValueTree as _},
+    test_runner::TestRunner,
+};
 
 use super::{Observation, START, cases, delayed, insert, observed, steady, timing_cases};
 use crate::kit::{self, planned, query_result, roll_up, roll_up_large};
@@ -60,6 +67,52 @@ async fn open_minutes_count_nothing_twice_and_become_exact() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+    engine.stop().await;
+}
+
+/// The rows of one server, in a closed minute and an open one. They need not make sense.
+fn random_server() -> impl Strategy<Value = Vec<Observation>> {
+    let (point, client) = (select(vec![Client, Server, Rest]), select(vec![0, 1, 5, 5, 5, 6, 6, 6, 7]));
+    let relay = (weighted(0.1), 5..60_u32);
+    let row = (point, client, select(vec![59, 70, 70]), relay, weighted(0.05));
+    let observation = row.prop_map(|(point, client, second, (is_relayed, relay), is_sampled)| {
+        let relay = if is_relayed { relay } else { 0 };
+        Observation { client, relay, is_sampled, agent: 1, ..observed(point, second, 2) }
+    });
+    vec(observation, 1..8).prop_map(|all| (1..).zip(all).map(|(id, one)| Observation { id, ..one }).collect())
+}
+
+#[tokio::test]
+async fn the_querier_chooses_the_same_sides_as_a_statement_without_preflights() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let mut runner = TestRunner::default();
+    let server = |port| (port, random_server().new_tree(&mut runner).unwrap().current());
+    insert(&store, &Vec::from_iter((1..=500).map(server))).await;
+    let with_sidecars = "INSERT INTO flow_metrics.`application_map.1s` SELECT * REPLACE (server_key + 16 AS \
+        server_key, server_port + 1000 AS server_port, endpoint_id % 5 AS sidecar_hop, \
+        1 AS pod_cluster_id_1) FROM flow_metrics.`application_map.1s`";
+    store.rows(with_sidecars).await.unwrap();
+    roll_up(&store, START + 60).await;
+    let request = Request { database: None, now_seconds: START + 90, timezone: None, is_distributed: false };
+    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
+    for table in ["application_map.1s", "requests"] {
+        for condition in ["1 = 1", "pid_0 >= 0"] {
+            let query = format!(
+                "SELECT server_port, endpoint_id FROM {table} WHERE time >= {} AND {condition} \
+                 GROUP BY 1, 2 ORDER BY 1, 2",
+                START + 60
+            );
+            let Ok(Compiled::Select(alone)) = compile_with(&query, &request, state.clone()) else {
+                panic!("{query}")
+            };
+            let shared = planned(&store, &query, request.now_seconds).await;
+            assert!(alone.sql.contains("chosen") && !shared.contains("chosen"), "{query}");
+            let expected = store.rows(&alone.sql).await.unwrap();
+            assert!(expected.len() > 500, "{query}");
+            assert_eq!(store.rows(&shared).await.unwrap(), expected, "{query}");
+        }
+    }
     engine.stop().await;
 }
 

@@ -14,7 +14,8 @@ use metaflow_schema::retention::Signal;
 
 use crate::{
     Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
-    id_set::Search,
+    id_set::Form,
+    preflight::Returns,
     re2::{compiled_size, disambiguate},
     render::{SQL_BYTES_MAX, Sql, counting::Seconds, id_rows, id_set, text, with_constants},
     rollup::{Freshness, hull},
@@ -100,7 +101,8 @@ impl Budget {
     /// condition.
     pub(crate) fn id_set(&self, pairs: bool, condition: &Sql) -> Sql {
         let subquery = id_set(pairs, condition);
-        self.add_id_set(IdSet { sql: subquery.clone(), pairs, search: None });
+        let form = Form::Names { condition: text(condition) };
+        self.add_id_set(IdSet { sql: subquery.clone(), pairs, form });
         Sql::Constant(self.constant(subquery))
     }
 
@@ -108,8 +110,8 @@ impl Budget {
     /// satisfy a condition. Those may be millions, which are too many for an array.
     pub(crate) fn search(&self, subject: Sql, kinds: &Sql, condition: &Sql) -> Sql {
         let pairs = matches!(subject, Sql::Tuple(_));
-        let (ids, search) = (id_rows(pairs, condition), Search { kinds: text(kinds) });
-        self.add_id_set(IdSet { sql: ids.clone(), pairs, search: Some(search) });
+        let (ids, form) = (id_rows(pairs, condition), Form::Search { kinds: text(kinds) });
+        self.add_id_set(IdSet { sql: ids.clone(), pairs, form });
         Sql::InDictionary { subject: Box::new(subject), ids }
     }
 
@@ -128,6 +130,16 @@ impl Budget {
     /// The result of a preflight, or `None` after recording that the statement could use it. `filter` is
     /// the part of `sql` that may refer to ID sets.
     pub(crate) fn preflight<'a>(&self, store: &'a StoreState, sql: String, filter: &Sql) -> Option<&'a str> {
+        self.preflight_of(Returns::Result, store, sql, filter)
+    }
+
+    pub(crate) fn preflight_of<'a>(
+        &self,
+        returns: Returns,
+        store: &'a StoreState,
+        sql: String,
+        filter: &Sql,
+    ) -> Option<&'a str> {
         let (constants, mut used) = (self.constants.borrow(), BTreeMap::new());
         filter.walk(&mut |part| {
             if let Sql::Constant(at) = part {
@@ -135,7 +147,7 @@ impl Budget {
             }
         });
         let sql = with_constants(used.into_iter(), sql);
-        let preflight = Preflight { id_sets: self.id_sets_of(&sql), sql };
+        let preflight = Preflight { id_sets: self.id_sets_of(&sql), sql, returns };
         let (result, mut wanted) = (store.preflights.get(&preflight), self.preflights.borrow_mut());
         if result.is_none() && wanted.len() < PREFLIGHTS_MAX && !wanted.contains(&preflight) {
             wanted.push(preflight);

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     Error, format_time,
+    preflight::Returns,
     render::{
         Sql,
         counting::{
@@ -304,7 +305,7 @@ impl Planner<'_> {
         // All open minutes, whatever the range, so that statements share the preflight.
         let (range, continued) = (self.closed_until()..END, Some((self.closed_until(), self.generations())));
         let open = OpenMinutes { links: Links(table), range, examined, continued };
-        self.budget.preflight(&self.clock.store, open.preflight(), searched)
+        self.budget.preflight_of(Returns::OpenLinks, &self.clock.store, open.preflight(), searched)
     }
 
     pub(super) fn closed_until(&self) -> i64 {

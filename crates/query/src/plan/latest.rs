@@ -12,6 +12,7 @@ use super::range::{self, first_stored};
 use crate::{
     Preflight, ROWS_DEFAULT, Request,
     clock::Clock,
+    preflight::Returns,
     render::counting::name,
     selection::{Expr, ExprKind, Operator, Selection, field},
 };
@@ -126,7 +127,7 @@ fn count_rows(table: &Table, seconds: [i64; 2]) -> Option<Preflight> {
         "SELECT toString(count()) FROM {} WHERE {key} >= toDateTime({first}) AND {key} <= toDateTime({last})",
         name(table)
     );
-    Some(Preflight { sql, id_sets: vec![] })
+    Some(Preflight { sql, id_sets: vec![], returns: Returns::Result })
 }
 
 #[cfg(test)]

@@ -5,16 +5,17 @@
 //! has rows. Finding the latter takes the rows of two minutes, which is too much for a whole large fleet, so
 //! there it is done for the [`Examined::Unobserved`] servers only.
 
+pub(crate) mod choice;
+
 use metaflow_schema::{Table, tables::sides::ANY_CLIENT_KEY};
 
 use super::{Generations, Links, Seconds, Side, link_key, minutes, name, recorded, spans::SERVICE, within};
-use crate::{
-    preflight::RESULT_BYTES_MAX,
-    render::{peers::is_unresolved, text},
-};
+use crate::render::{peers::is_unresolved, text};
 
 /// How far around the open minutes a row of the preferred side keeps the others from counting.
 const LOOKAROUND_SECONDS: i64 = 60;
+/// A longer list of links is not sent. It takes about 20 MB, and is 25 times that of the reference fleet.
+const LISTED_MAX: usize = 500_000;
 const PREFERENCES: [Side; 2] = [Side::Client, Side::Server];
 
 /// The rows whose sides are chosen.
@@ -46,7 +47,7 @@ pub fn continues_sides(table: &Table) -> bool {
     table.interval != Some(60)
 }
 
-/// The sides that count where one of them is preferred, from [`OpenMinutes::preflight`].
+/// The sides that count where one of them is preferred, from [`choice::choose`].
 ///
 /// A link that appears after the preflight may have the same requests as another in its pool, as under NAT.
 /// So the shared pool's side is recorded for its whole server, and other links as exceptions to that.
@@ -60,58 +61,41 @@ pub(crate) struct OpenSides {
 impl OpenMinutes<'_> {
     /// A query for two keys per link on which the preferred side does not count: its own and the winner's.
     pub(super) fn departures(&self, preferred: Side) -> String {
-        format!(
-            "SELECT {} + arrayJoin([preference, chosen]) FROM ({}) WHERE chosen != preference",
-            link_key("server", "arrayJoin(clients)"),
-            self.pools(&[preferred]),
-        )
+        let (link, pools) = (link_key("server", "arrayJoin(clients)"), self.pools(preferred));
+        let preferred = preferred as u8;
+        format!("SELECT {link} + arrayJoin([{preferred}, chosen]) FROM ({pools}) WHERE chosen != {preferred}")
     }
 
-    /// A preflight for [`OpenSides::parse`]. One pass over the rows serves both services and edges.
+    /// A preflight for [`choice::choose`]. One pass over the rows serves both services and edges.
     pub(crate) fn preflight(&self) -> String {
-        let servers = format!(
-            "SELECT preference, maxIf(chosen, pool = {ANY_CLIENT_KEY}) AS shared, \
-             if(shared = 0, preference, shared) AS usual, \
-             arrayFilter(x -> x.2 != preference, [(server, usual)]) AS of_server, \
-             arrayFilter(x -> x.2 != usual, groupArray(({}, chosen))) AS of_links FROM ({}) \
-             GROUP BY preference, server",
-            link_key("server", "pool"),
-            self.pools(&PREFERENCES),
-        );
-        let mut lists = vec![];
-        for preferred in PREFERENCES {
-            for entries in ["of_server", "of_links"] {
-                let all = format!("groupArrayArrayIf({entries}, preference = {})", preferred as u8);
-                lists.extend([1, 2].map(|at| format!("arrayStringConcat({all}.{at}, ',')")));
-            }
-        }
         format!(
-            "SELECT substring(arrayStringConcat([{}], ' '), 1, {RESULT_BYTES_MAX}) FROM ({servers})",
-            lists.join(", "),
+            "SELECT if(count() > {LISTED_MAX}, '', toString(groupArray({LISTED_MAX})(tuple(*)))) FROM ({})",
+            self.evidence()
         )
     }
 
-    /// A query for the `chosen` side of each `preference`, `server` and `pool`.
-    fn pools(&self, preferences: &[Side]) -> String {
-        let preferences: Vec<_> = preferences.iter().map(|side| *side as u8).collect();
+    /// A query for the `chosen` side of each `server` and `pool`, by the same rule as [`choice`].
+    fn pools(&self, preferred: Side) -> String {
+        let preferred = preferred as u8;
         let by_link = format!(
-            "SELECT preference, server, client, groupBitOr(sides) AS link_sides, max(relayed) AS \
-             link_relayed, max(continued) AS link_continued, \
-             max(max(sampled) OR client = {ANY_CLIENT_KEY}) OVER (PARTITION BY server, preference) AS \
-             is_merged FROM ({}) ARRAY JOIN {preferences:?} AS preference \
-             WHERE bitAnd(purposes, preference) > 0 GROUP BY preference, server, client",
+            "SELECT server, client, groupBitOr(sides) AS link_sides, max(relayed) AS link_relayed, \
+             max(continued) AS link_continued, \
+             max(max(sampled) OR client = {ANY_CLIENT_KEY}) OVER (PARTITION BY server) AS is_merged \
+             FROM ({}) WHERE bitAnd(purposes, {preferred}) > 0 GROUP BY server, client",
             self.evidence(),
         );
         format!(
-            "SELECT preference, server, if(link_relayed OR bitAnd(link_sides, 3) = 3 AND NOT is_merged, \
-             client, {ANY_CLIENT_KEY}) AS pool, groupArray(client) AS clients, \
-             groupBitOr(link_sides) AS seen, multiIf(max(link_continued) > 0, max(link_continued), \
-             bitAnd(seen, preference) > 0 AND NOT max(link_relayed), preference, bitAnd(seen, 1) > 0, 1, \
-             bitAnd(seen, 2) > 0, 2, 3) AS chosen FROM ({by_link}) GROUP BY preference, server, pool"
+            "SELECT server, if(link_relayed OR bitAnd(link_sides, 3) = 3 AND NOT is_merged, client, \
+             {ANY_CLIENT_KEY}) AS pool, groupArray(client) AS clients, groupBitOr(link_sides) AS seen, \
+             multiIf(max(link_continued) > 0, max(link_continued), \
+             bitAnd(seen, {preferred}) > 0 AND NOT max(link_relayed), {preferred}, bitAnd(seen, 1) > 0, 1, \
+             bitAnd(seen, 2) > 0, 2, 3) AS chosen FROM ({by_link}) GROUP BY server, pool"
         )
     }
 
-    /// A query for what the rows and the job's records show of each link.
+    /// A query for what the rows and the job's records show of each link: its `server` and `client`, the
+    /// `purposes` that it serves, a bit for each of its `sides`, whether it is `relayed` or `sampled`, and
+    /// the side that is `continued`, or 0.
     fn evidence(&self) -> String {
         let Self { links, ref range, examined, continued } = *self;
         let around = range.start - LOOKAROUND_SECONDS..range.end + LOOKAROUND_SECONDS;
@@ -184,11 +168,8 @@ impl OpenMinutes<'_> {
 }
 
 impl OpenSides {
-    /// `None` if the result was cut off.
+    /// `None` if there were too many.
     pub(crate) fn parse(result: &str, preferred: Side) -> Option<Self> {
-        if result.len() >= RESULT_BYTES_MAX || result.contains(['\'', '\\']) {
-            return None;
-        }
         let mut lists = result.split(' ').skip(4 * PREFERENCES.iter().position(|it| *it == preferred)?);
         let mut pair = || Some([lists.next()?, lists.next()?].map(str::to_owned));
         Some(Self { servers: pair()?, links: pair()? })
