@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use futures::try_join;
 use metaflow_api::incidents::{Deployment, Period};
 use metaflow_query::selection::{Aggregate, Operator, Predicate, Selection, field};
-use metaflow_schema::enums::ObservationPoint;
 
-use super::{Reader, SERIES_ROWS_MAX, observed_by_agents, step, sum, within};
+use super::{Reader, SERIES_ROWS_MAX, is_server_span, observed_by_agents, step, sum, within};
 use crate::changes::{self, Change, Event, LIFETIME_MICROS_MIN, Sighting};
 use crate::series::BUCKET_SECONDS;
 use crate::{DeploymentHistory, Source};
 
 const EVENTS_MAX: u64 = 5_000;
+const PROGRAMS_MAX: u64 = 100;
 /// The number of time buckets for versions, and of rows for them.
 const VERSION_BUCKETS: u32 = 300;
 const SIGHTINGS_MAX: u64 = 3_000;
@@ -43,14 +43,19 @@ impl<S: Source> Reader<'_, S> {
             (self.requests_to("application_map", service, start / 60 * 60), width.next_multiple_of(60))
         } else {
             let metrics = if width >= 60 { "application_map.1m" } else { "application_map.1s" };
-            (self.requests_to(metrics, service, start).filter(observed_by_agents()), width)
+            (self.requests_to(metrics, service, start), width)
         };
-        let programs = requests.clone().group_by([field("process_1")]).stored_tags().limit(100);
-        let (processes, images, (reported, recorded)) = try_join!(
-            self.source.select::<(String,)>(programs),
-            self.sightings(requests, "container.image_1", width),
-            self.reported_versions(service, (start, width), history),
-        )?;
+        let is_raw = history.is_none();
+        let observed = if is_raw { requests.clone().filter(observed_by_agents()) } else { requests.clone() };
+        let versions = async {
+            let (programs, may_have_spans) = self.programs(requests, is_raw).await?;
+            if !may_have_spans {
+                return Ok((programs, (vec![], None)));
+            }
+            Ok((programs, self.reported_versions(service, (start, width), history).await?))
+        };
+        let ((programs, (reported, recorded)), images) =
+            try_join!(versions, self.sightings(observed, "container.image_1", width))?;
         let first = images.iter().map(|it| it.first).min().unwrap_or(start);
         let is_missed =
             |gap: &Period| gap.from.max(first) < gap.to.min(self.end.saturating_sub(UNRECORDED_SECONDS));
@@ -65,9 +70,30 @@ impl<S: Source> Reader<'_, S> {
             all.retain(|sighting| !sighting.version.is_empty());
             all
         });
+        let events = self.events(service, start, &programs).await?;
+        Ok(changes::changes(&events, &sightings, recorded.map_or(&[], |it| &it.deployments)))
+    }
+
+    /// The programs that some requests go to, and whether there may be server spans among those. Only raw
+    /// rows tell the latter.
+    async fn programs(&self, requests: Selection, is_raw: bool) -> Result<(Vec<String>, bool), S::Error> {
+        let by_program = requests.group_by([field("process_1")]).stored_tags().limit(PROGRAMS_MAX);
+        if !is_raw {
+            let names = self.source.select::<(String,)>(by_program).await?;
+            return Ok((names.into_iter().map(|(name,)| name).collect(), true));
+        }
+        let counts = [observed_by_agents(), is_server_span()].map(|it| Aggregate::Count.filter(it));
+        let rows = self.source.select::<(String, f64, f64)>(by_program.select(counts)).await?;
+        let may_have_spans = rows.len() as u64 >= PROGRAMS_MAX || rows.iter().any(|(.., spans)| *spans > 0.0);
+        let names = rows.into_iter().filter(|(_, observed, _)| *observed > 0.0).map(|(name, ..)| name);
+        Ok((names.collect(), may_have_spans))
+    }
+
+    /// The starts and ends of a service's `programs`, oldest first.
+    async fn events(&self, service: &str, from: u32, programs: &[String]) -> Result<Vec<Event>, S::Error> {
         let is_kind = |kind: &str| field("event_type").equals(kind);
         // A unit or container also runs helpers. Its server is the program that requests go to.
-        let servers = || processes.iter().map(|(name,)| name.as_str()).filter(|name| !name.is_empty());
+        let servers = || programs.iter().map(String::as_str).filter(|name| !name.is_empty());
         let has_lived = field("duration").compare(Operator::GreaterEqual, LIFETIME_MICROS_MIN);
         let has_failed =
             Predicate::Any(["exit_code", "signal"].map(|it| Predicate::Exists(field(it))).into());
@@ -82,7 +108,7 @@ impl<S: Source> Reader<'_, S> {
         let columns =
             ["time", "event_type", "host_id", "pid", "signal_name", "sender_kname", "exit_code", "duration"];
         let events = Selection::new("process_event")
-            .range(self.since(start))
+            .range(self.since(from))
             .filter(field("auto_service").equals(service))
             .filter(Predicate::Any(vec![is_kind("oom"), of_interest]))
             .select(columns.map(field))
@@ -90,7 +116,7 @@ impl<S: Source> Reader<'_, S> {
             .limit(EVENTS_MAX);
         let mut events: Vec<Event> = self.all("process events", events).await?;
         events.reverse();
-        Ok(changes::changes(&events, &sightings, recorded.map_or(&[], |it| &it.deployments)))
+        Ok(events)
     }
 
     /// Whether a service that reports its version had too few spans for the detector at some time. Only its
@@ -134,8 +160,7 @@ impl<S: Source> Reader<'_, S> {
         history: Option<&'h DeploymentHistory>,
     ) -> Result<(Vec<Sighting>, Option<&'h DeploymentHistory>), S::Error> {
         let since = |from| {
-            let is_span = field("observation_point").equals(ObservationPoint::ServerApp as u8);
-            let spans = self.requests_to("l7_flow_log", service, from).filter(is_span);
+            let spans = self.requests_to("l7_flow_log", service, from).filter(is_server_span());
             self.sightings(spans, "attribute.service.version", width)
         };
         if history.is_some() {
@@ -160,8 +185,8 @@ impl<S: Source> Reader<'_, S> {
                 .stored_tags()
                 .limit(SERIES_ROWS_MAX)
         };
-        let reported = versions("l7_flow_log", ["auto_service_1", "attribute.service.version"])
-            .filter(field("observation_point").equals(ObservationPoint::ServerApp as u8));
+        let reported =
+            versions("l7_flow_log", ["auto_service_1", "attribute.service.version"]).filter(is_server_span());
         let (images, reported) = try_join!(
             self.all::<Row>("versions", versions("application.1m", ["auto_service", "container.image"])),
             self.rows_if::<Row>(has_spans, reported)
