@@ -56,9 +56,17 @@ pub(crate) fn of_all_ids() -> String {
     )
 }
 
-/// A query for the kinds and keys whose name or display name satisfies `on_name`, a condition on `name`.
+/// Which names of a resource a condition is applied to.
+#[derive(Debug, Clone, Copy)]
+pub enum Compared {
+    /// Enough for values without a qualifier, and saves two subqueries.
+    Name,
+    NameOrDisplayName,
+}
+
+/// A query for the kinds and keys with a `compared` name that satisfies `on_name`, a condition on `name`.
 /// `on_kind` selects the kinds. `candidates` must hold for the plain name of every such resource.
-pub fn keys(on_kind: &str, on_name: &str, candidates: &str) -> String {
+pub fn keys(on_kind: &str, on_name: &str, candidates: &str, compared: Compared) -> String {
     // An old version of a resource may match, so its current one is read by key. A key is its own name
     // unless a resource replaces it.
     format!(
@@ -68,7 +76,7 @@ pub fn keys(on_kind: &str, on_name: &str, candidates: &str) -> String {
          WHERE {on_kind} AND {candidates} UNION ALL SELECT kind, key FROM own) \
          UNION ALL SELECT kind, key, '', '', '', 0 FROM own) ORDER BY version DESC LIMIT 1 BY kind, key) \
          WHERE {}",
-        has_either_name(on_name)
+        has_name(on_name, compared)
     )
 }
 
@@ -91,7 +99,10 @@ pub fn search_used(on_kind: &str, since: UsedSince, criterion: Criterion<'_>) ->
         Criterion::Name(on_name) => {
             let versions = used_versions("name, apart, detail", on_kind, since);
             let own = format!("SELECT kind, name, 0, '', '', '' FROM {DICTIONARY} WHERE {is_used}");
-            (format!("{versions} UNION ALL {own} AND {on_name}"), has_either_name(on_name))
+            (
+                format!("{versions} UNION ALL {own} AND {on_name}"),
+                has_name(on_name, Compared::NameOrDisplayName),
+            )
         }
     };
     let [entry, resource] = ["name", "key"].map(hashed);
@@ -127,9 +138,13 @@ pub fn display_name() -> String {
     )
 }
 
-/// A condition that a resource's name or display name satisfies `on_name`.
-fn has_either_name(on_name: &str) -> String {
-    format!("arrayExists(name -> {on_name}, if(name = '', [key], [name, {}]))", display_name())
+/// A condition that one of a resource's names satisfies `on_name`.
+fn has_name(on_name: &str, compared: Compared) -> String {
+    let names = match compared {
+        Compared::Name => "name".to_owned(),
+        Compared::NameOrDisplayName => format!("name, {}", display_name()),
+    };
+    format!("arrayExists(name -> {on_name}, if(name = '', [key], [{names}]))")
 }
 
 /// Defines [`ENTRIES`] as a scalar, so that the dictionary's shards are read once.

@@ -5,7 +5,7 @@ use metaflow_schema::{
     ddl::{IDS, RESOURCES},
     enums::{Kind, RESOURCE_KINDS_END},
     epochs::{SHORT_LIVED_KINDS, UsedSince},
-    names::{self, BY_PRIMARY_KEY, Criterion, DICTIONARY},
+    names::{self, BY_PRIMARY_KEY, Compared, Criterion, DICTIONARY},
 };
 
 use super::{Registry, Sql, Writer, position, text};
@@ -78,9 +78,9 @@ pub(crate) fn has_attributes(on_kind: &Sql, since: Option<UsedSince>, condition:
     ))
 }
 
-/// A condition that a dictionary row's resource has a matching name or display name; see [`names::keys`].
-pub(crate) fn has_name(on_kind: Sql, on_name: &Sql, candidates: &Sql) -> Sql {
-    let keys = names::keys(&text(&on_kind), &text(on_name), &text(candidates));
+/// A condition that a dictionary row's resource has a matching name; see [`names::keys`].
+pub(crate) fn has_name(on_kind: Sql, on_name: &Sql, candidates: &Sql, compared: Compared) -> Sql {
+    let keys = names::keys(&text(&on_kind), &text(on_name), &text(candidates), compared);
     Sql::all(vec![on_kind, Sql::Rendered(format!("(kind, name) IN ({keys})"))])
 }
 
@@ -89,7 +89,8 @@ pub(crate) fn matches_name(on_kind: Sql, since: Option<UsedSince>, on_name: &Sql
     if let Some(since) = since {
         return Sql::Rendered(names::search_used(&text(&on_kind), since, Criterion::Name(&text(on_name))));
     }
-    has_name(on_kind, on_name, &Sql::any(vec![on_name.clone(), Sql::Rendered(names::may_be_shared())]))
+    let candidates = Sql::any(vec![on_name.clone(), Sql::Rendered(names::may_be_shared())]);
+    has_name(on_kind, on_name, &candidates, Compared::NameOrDisplayName)
 }
 
 /// A kind and an ID, which has 32 bits, as one number.

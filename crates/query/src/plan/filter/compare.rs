@@ -302,9 +302,11 @@ impl<'a> Comparison<'a> {
                 plain.push(name);
             }
         }
+        let is_qualified = plain.len() > self.values.len();
+        let compared = if is_qualified { names::Compared::NameOrDisplayName } else { names::Compared::Name };
         let candidates =
             if plain.is_empty() { Sql::any(plain) } else { Sql::In(Box::new(Sql::Column("name")), plain) };
-        Ok(has_name(on_kind, &on_name, &candidates))
+        Ok(has_name(on_kind, &on_name, &candidates, compared))
     }
 
     /// Compares a string that may hold a number. Ordering comparisons with a number are numeric.
