@@ -1,6 +1,7 @@
 import { expect, test } from "vitest";
 
-import { tags } from "./tags";
+import { CLOSED } from "../shared/filter/statement";
+import { loadTags, tags } from "./tags";
 
 const pod = (name: string, labels: object) => ({
   pod_ns: "shop",
@@ -29,3 +30,18 @@ test("a service has the tags of its pods, except for per-instance labels", () =>
 });
 
 test("a service without tags has none", () => expect(tags([{ pod_ns: "", "k8s.label": null }])).toEqual([]));
+
+test("a new service and a pure client have tags too, and only they read the open minute", async () => {
+  const load = async (hasRows: (sql: string) => boolean) => {
+    const sent: string[] = [];
+    const query = async (sql: string) => {
+      sent.push(sql);
+      return { columns: [], rows: hasRows(sql) ? [{ pod_ns: "shop" }] : [], notes: [] };
+    };
+    const found = await loadTags(query, "web", { last: 900 }, "");
+    return [found.length, sent.every((sql) => sql.includes(CLOSED))];
+  };
+  expect(await load(() => true)).toEqual([1, true]);
+  expect(await load((sql) => !sql.includes(CLOSED))).toEqual([1, false]);
+  expect(await load((sql) => sql.includes("auto_service_0"))).toEqual([1, false]);
+});
