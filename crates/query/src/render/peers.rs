@@ -233,14 +233,11 @@ impl Evidence {
     /// unresolved in any row. That is usual, and takes half as long to find out as [`Self::preflight`].
     pub(crate) fn count_unresolved_servers(&self) -> Option<String> {
         let servers = text(self.servers.as_ref().filter(|it| selects_only_names(it))?);
-        let (links, queried) = (self.has_link(), self.unnamed.as_ref().map_or(self.table, |it| it.table));
-        // The statement reads these rows anyway.
-        let evidence =
-            if std::ptr::eq(queried, self.table) { name(queried) } else { self.source(LINK_COLUMNS) };
+        let (links, evidence) = (self.has_link(), self.source(LINK_COLUMNS));
         Some(format!(
             "SELECT toString(count()) FROM {} WHERE {links} AND {} \
              AND server_key IN (SELECT server_key FROM {evidence} WHERE {links} AND {servers})",
-            name(queried),
+            name(self.unnamed.as_ref().map_or(self.table, |it| it.table)),
             text(&is_unresolved(SIDES[1])),
         ))
     }
