@@ -1,5 +1,8 @@
 # shellcheck shell=bash
-# ./dev lint: formatting, clippy, dependencies, spelling and shell scripts. Sourced by ./dev.
+# ./dev lint: formatting, clippy, dependencies, spelling, and the scripts of every language. Sourced by ./dev.
+
+# shellcheck source=/dev/null
+. "$ROOT/tools/lint/checks.sh"
 
 FAILED_CHECKS=()
 
@@ -72,6 +75,7 @@ cmd_lint() {
         tools/test/kernel-init {tools,tools/*,deploy/package}/*.sh deploy/package/*.bash \
         cluster-tests/{field,field/peers,kubernetes}/*.sh crates/protocols/testdata/record.sh
     check cargo-clippy "clippy" cargo clippy --locked --workspace --all-targets --quiet -- -D warnings
+    lint_new_files
     if [ ${#FAILED_CHECKS[@]} -gt 0 ]; then
         local IFS=,
         fail "lint: ${FAILED_CHECKS[*]}" \
