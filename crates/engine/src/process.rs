@@ -21,6 +21,7 @@ use std::{
 };
 
 use anyhow::Context;
+use tokio::sync::watch;
 
 /// Exit code if another engine is using the directory. That engine may be about to exit, so the supervisor
 /// retries.
@@ -75,9 +76,10 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     // The engine waits for EOF on that pipe itself. This thread also waits, and aborts the process if the
     // engine hangs.
     let watched = File::from(lifeline.try_clone().context("failed to read standard input")?);
+    let (until_stop, running) = watch::channel(());
     std::thread::Builder::new()
         .name("lifeline".to_owned())
-        .spawn(|| exit_with_node(watched))
+        .spawn(|| exit_with_node(watched, until_stop))
         .context("failed to spawn the watchdog thread")?;
     let start = data.join("start.sql");
     // HTTP comes last, because it signals that the engine is ready.
@@ -101,7 +103,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     engine_arguments.extend(console::attach().context("failed to open a pseudoterminal (/dev/ptmx)")?);
     failed_writes::enable();
     let library = library::load(&library)?;
-    front::start(&data, http_port, native_port)
+    front::start(&data, http_port, native_port, running)
         .with_context(|| format!("failed to listen on port {http_port}"))?;
     let ports: Vec<u16> = native_port.into_iter().chain([http_port]).collect();
     if let Some((url, tunnel_port)) = url.zip(tunnel_port) {
@@ -117,10 +119,11 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-fn exit_with_node(mut lifeline: File) {
+fn exit_with_node(mut lifeline: File, until_stop: watch::Sender<()>) {
     let mut byte = [0];
     // The node never writes anything, so this loop ends when the node exits.
     while lifeline.read(&mut byte).is_ok_and(|length| length > 0) {}
+    drop(until_stop);
     let (_never, closed) = std::sync::mpsc::sync_channel::<()>(0);
     if closed.recv_timeout(SHUTDOWN_TIMEOUT).is_err() {
         std::process::abort();

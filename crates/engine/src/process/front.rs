@@ -25,8 +25,9 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_buf},
     net::{TcpListener, TcpSocket, TcpStream},
+    sync::watch,
     task::JoinHandle,
 };
 
@@ -55,10 +56,17 @@ struct Front {
     connections: AtomicU32,
     passwords: Passwords,
     is_ready: AtomicBool,
+    /// Closes when the engine is to stop.
+    running: watch::Receiver<()>,
 }
 
 /// Serves the ports on a new thread. Must be called before the library listens, and outside the sandbox.
-pub(super) fn start(directory: &Path, http_port: u16, native_port: Option<u16>) -> io::Result<()> {
+pub(super) fn start(
+    directory: &Path,
+    http_port: u16,
+    native_port: Option<u16>,
+    running: watch::Receiver<()>,
+) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let context = runtime.enter();
     let reservation = TcpSocket::new_v4()?;
@@ -72,6 +80,7 @@ pub(super) fn start(directory: &Path, http_port: u16, native_port: Option<u16>) 
         connections: AtomicU32::new(0),
         passwords: Passwords::load(directory)?,
         is_ready: AtomicBool::new(false),
+        running,
     };
     let listen = |port: u16| {
         let listener = shared_socket((Ipv4Addr::LOCALHOST, port).into())?.listen(BACKLOG)?;
@@ -194,8 +203,24 @@ impl Front {
         client.set_nodelay(true)?;
         library.set_nodelay(true)?;
         library.write_all(&received).await?;
-        let bytes = RELAY_BUFFER_BYTES;
-        tokio::io::copy_bidirectional_with_sizes(&mut client, &mut library, bytes, bytes).await.map(drop)
+        let ((from_client, mut to_client), (from_library, mut to_library)) =
+            (client.split(), library.split());
+        let [mut from_client, mut from_library] =
+            [from_client, from_library].map(|half| BufReader::with_capacity(RELAY_BUFFER_BYTES, half));
+        let mut running = self.running.clone();
+        let requests = async {
+            // At its stop, the library would wait five seconds for idle connections to close.
+            tokio::select! {
+                copied = copy_buf(&mut from_client, &mut to_library) => copied.map(drop)?,
+                _ = running.changed() => {}
+            }
+            to_library.shutdown().await
+        };
+        let responses = async {
+            copy_buf(&mut from_library, &mut to_client).await?;
+            to_client.shutdown().await
+        };
+        tokio::try_join!(requests, responses).map(drop)
     }
 
     /// All connections have the same source port, so each takes the next address of 127.64.0.0/10.
