@@ -14,7 +14,7 @@ use metaflow_schema::{
 use super::{
     Credentials, Error,
     client::{Client, QUERY_TIMEOUT},
-    quoted,
+    quoted, row,
 };
 
 /// A summary of a migration.
@@ -35,6 +35,14 @@ struct Indexed<'a> {
     replaces_rows: bool,
 }
 
+/// A table as ClickHouse has it.
+#[derive(Default)]
+struct StoredTable {
+    definition: String,
+    /// The type of each column.
+    columns: HashMap<String, String>,
+}
+
 /// `replicated` is as for [`ddl::statements`].
 pub(super) async fn migrate(client: &Client, replicated: Option<&str>) -> Result<Migration, Error> {
     let Credentials { user, password } = client.reader();
@@ -42,18 +50,48 @@ pub(super) async fn migrate(client: &Client, replicated: Option<&str>) -> Result
     for statement in ddl::statements(replicated) {
         create(client, &with_credentials(&statement, &user, &password)).await?;
     }
-    let mut migration = Migration::default();
+    let (mut migration, stored) = (Migration::default(), stored_tables(client).await?);
+    let find = |database: &str, name: &str| {
+        let missing = || Error::Setup(format!("the table {database}.{name} is missing after its creation"));
+        stored.get(&[database, name].map(str::to_owned)).ok_or_else(missing)
+    };
     for table in TABLES {
-        migrate_columns(client, table, &mut migration).await?;
+        let StoredTable { definition, columns } = find(table.database, table.name)?;
+        migrate_columns(client, table, columns, &mut migration).await?;
         let Table { database, name, indexes, projections, engine, .. } = *table;
         let replaces_rows = engine != Engine::MergeTree;
-        migrate_indexes(client, Indexed { database, name, indexes, projections, replaces_rows }).await?;
+        let indexed = Indexed { database, name, indexes, projections, replaces_rows };
+        migrate_indexes(client, indexed, definition).await?;
     }
     let (database, name) = ddl::RESOURCES.split_once('.').expect("the name is qualified");
     let projections = &ddl::RESOURCES_PROJECTIONS;
-    migrate_indexes(client, Indexed { database, name, indexes: &[], projections, replaces_rows: true })
-        .await?;
+    let indexed = Indexed { database, name, indexes: &[], projections, replaces_rows: true };
+    migrate_indexes(client, indexed, &find(database, name)?.definition).await?;
     Ok(migration)
+}
+
+/// Reads all tables at once, by database and name: a statement costs far more than its rows.
+async fn stored_tables(client: &Client) -> Result<HashMap<[String; 2], StoredTable>, Error> {
+    let databases = ddl::databases().iter().map(|database| quoted(database)).collect::<Vec<_>>().join(", ");
+    // Other nodes may be replacing the views and the dictionary.
+    let names = TABLES.iter().map(|table| table.name).chain(ddl::RESOURCES.split('.').next_back());
+    let names = names.map(quoted).collect::<Vec<_>>().join(", ");
+    let filter = |name: &str| format!("WHERE database IN ({databases}) AND {name} IN ({names})");
+    let mut tables = HashMap::<_, StoredTable>::new();
+    let sql = format!("SELECT database, name, create_table_query FROM system.tables {}", filter("name"));
+    for cells in client.rows(&sql).await? {
+        let [database, name, definition] = row(cells)?;
+        tables.entry([database, name]).or_default().definition = definition;
+    }
+    let sql = format!(
+        "SELECT database, table, name, replaceAll(type, '\\'', '\"') FROM system.columns {}",
+        filter("table")
+    );
+    for cells in client.rows(&sql).await? {
+        let [database, table, name, kind] = row(cells)?;
+        tables.entry([database, table]).or_default().columns.insert(name, kind);
+    }
+    Ok(tables)
 }
 
 async fn create(client: &Client, statement: &str) -> Result<(), Error> {
@@ -88,18 +126,13 @@ async fn check_engines(client: &Client, is_replicated: bool) -> Result<(), Error
 }
 
 /// Adds a table's missing columns and reports those of another type.
-async fn migrate_columns(client: &Client, table: &Table, migration: &mut Migration) -> Result<(), Error> {
+async fn migrate_columns(
+    client: &Client,
+    table: &Table,
+    stored: &HashMap<String, String>,
+    migration: &mut Migration,
+) -> Result<(), Error> {
     let Table { database, name, .. } = table;
-    let sql = format!(
-        "SELECT name, replaceAll(type, '\\'', '\"') FROM system.columns WHERE database = '{database}' AND \
-         table = '{name}'"
-    );
-    let stored: HashMap<_, _> = client
-        .rows(&sql)
-        .await?
-        .into_iter()
-        .filter_map(|row| <[String; 2]>::try_from(row).ok().map(|[name, kind]| (name, kind)))
-        .collect();
     for column in table.columns() {
         let full_name = format!("{database}.{name}.{}", column.name);
         match stored.get(&column.name) {
@@ -127,16 +160,12 @@ async fn migrate_columns(client: &Client, table: &Table, migration: &mut Migrati
     Ok(())
 }
 
-/// Adds a table's missing indexes and projections, and drops its retired indexes. ClickHouse updates the
-/// existing parts in the background.
+/// Adds a table's missing indexes and projections. ClickHouse updates the existing parts in the background.
 async fn migrate_indexes(
     client: &Client,
     Indexed { database, name, indexes, projections, replaces_rows }: Indexed<'_>,
+    definition: &str,
 ) -> Result<(), Error> {
-    let sql = format!(
-        "SELECT create_table_query FROM system.tables WHERE database = '{database}' AND name = '{name}'"
-    );
-    let definition = client.rows(&sql).await?.concat().concat();
     let has = |kind: &str, identifier: &str| definition.contains(&format!(" {kind} {identifier} "));
     // An ALTER costs about 25 ms of CPU even if it changes nothing.
     let mut changes = vec![];
@@ -149,11 +178,6 @@ async fn migrate_indexes(
         let add = format!("ADD {}", declared.replacen(kind, &format!("{kind} IF NOT EXISTS"), 1));
         if !has(kind, identifier) {
             changes.push(format!("{add}, MATERIALIZE {kind} {identifier}"));
-        }
-    }
-    for (table, index) in ddl::RETIRED_INDEXES {
-        if name == *table && has("INDEX", index) {
-            changes.push(format!("DROP INDEX IF EXISTS {index}"));
         }
     }
     for change in changes {

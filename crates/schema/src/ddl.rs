@@ -37,15 +37,6 @@ const SMALL_GRANULE_SETTINGS: &str = "index_granularity = 1024, min_compress_blo
 /// Lets a table whose merges replace rows have projections.
 pub const PROJECTION_SETTING: &str = "deduplicate_merge_projection_mode = 'rebuild'";
 
-/// Indexes that earlier versions created and nothing uses, by table. Logs with `by_lowercase_text` still
-/// need it, because their granules are too large for `by_ngram`, and cannot be altered.
-pub const RETIRED_INDEXES: &[(&str, &str)] = &[
-    ("logs", "by_text"),
-    ("l7_flow_log", "by_resources"),
-    ("application_map.1s", "by_server"),
-    ("application_map.1m", "by_server"),
-];
-
 /// The current name and attributes of each resource, by the key that the dictionary stores as its name. A new
 /// row replaces the previous one. Rows with the same name and `apart` are displayed as one resource, such as
 /// a recreated container.
