@@ -98,7 +98,7 @@ run_ebpf_clippy() {
     RUSTC_BOOTSTRAP=1 clippy_in bpf/probes --release --locked --target-dir "$CARGO_TARGET_DIR/bpf"
 }
 
-# With the main workspace's versions, profile and target directory, most dependencies are already checked.
+# Uses the main workspace's versions, profile and target directory, to reuse the dependencies it has checked.
 # Nothing is linked, so naming a libFuzzer, which does not exist, saves compiling it.
 run_fuzz_clippy() {
     cp Cargo.lock fuzz/Cargo.lock
