@@ -99,10 +99,12 @@ run_ebpf_clippy() {
 }
 
 # Uses the main workspace's versions, profile and target directory, to reuse the dependencies it has checked.
-# Nothing is linked, so naming a libFuzzer, which does not exist, saves compiling it.
+# Nothing is linked, so an empty file stands in for libFuzzer, which saves compiling it.
 run_fuzz_clippy() {
+    local library=$CACHE/lint/libfuzzer.a
+    [ -e "$library" ] || touch "$library"
     cp Cargo.lock fuzz/Cargo.lock
-    CUSTOM_LIBFUZZER_PATH=$CACHE/lint/libfuzzer.a clippy_in fuzz --config profile.dev.opt-level=0
+    CUSTOM_LIBFUZZER_PATH=$library clippy_in fuzz --config profile.dev.opt-level=0
 }
 
 lint_new_files() {
