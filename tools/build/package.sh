@@ -189,12 +189,17 @@ END
         --define "__os_install_post %{nil}" "$top/spec"
 }
 
+# write_installer COMPONENT DIRECTORY: adds the script that installs a staged tree.
+write_installer() {
+    service_script "$1" "$(cat "$ROOT/deploy/package/install.sh")" >"$2/install.sh"
+    chmod 755 "$2/install.sh"
+}
+
 package_tar() {
     local name=metaflow-$1-$VERSION-linux-x86_64 level=6
     [ "$QUICK" = 0 ] || level=1
     cp -al "$STAGE/$1" "$STAGE/$name"
-    service_script "$1" "$(cat "$ROOT/deploy/package/install.sh")" >"$STAGE/$name/install.sh"
-    chmod 755 "$STAGE/$name/install.sh"
+    write_installer "$1" "$STAGE/$name"
     tar -C "$STAGE" --sort=name --owner=0 --group=0 -I "pigz -n -$level" -cf "$OUTPUT/$name.tar.gz" "$name"
 }
 
@@ -267,7 +272,7 @@ package_sbom() {
     stage_image_base
     mkdir -p "$dir/engine"
     (cd "$ROOT" && cp --parents Cargo.lock ui/package-lock.json ui/grafana/package-lock.json "$dir")
-    (cd "$STAGE/base" && cp -r --parents etc/os-release var/lib/dpkg "$dir")
+    (cd "$STAGE/base" && cp -R --parents etc/os-release var/lib/dpkg "$dir")
     printf '{"name": "%s", "version": "%s", "license": "Apache-2.0"}\n' "$ENGINE_PACKAGE" "$ENGINE_VERSION" \
         >"$dir/engine/package.json"
     SYFT_CHECK_FOR_APP_UPDATE=false syft scan --quiet "dir:$dir" --source-name metaflow \

@@ -255,7 +255,8 @@ async fn stop(mut child: Child, lifeline: Option<ChildStdin>) {
 pub fn find_library(configured: Option<&Path>) -> Result<PathBuf, Error> {
     let missing = |path: &Path| {
         Error(format!(
-            "the embedded engine's library was not found at {}: download it with ./dev engine, or configure \
+            "the embedded engine's library was not found at {}: in a clone of MetaFlow's repository, run \
+             ./dev install for a complete node, or ./dev engine for the library alone; or configure \
              ClickHouse servers as the store",
             path.display()
         ))

@@ -92,8 +92,8 @@ const ENDPOINTS: &[(&str, &str)] = &[
 ];
 
 /// A hint for users who expected the UI.
-const NO_UI: &str = "<p>This node was built without the UI. <code>./dev build</code> builds it with the UI, \
-     and <code>./dev demo</code> runs it.</p>\n";
+const NO_UI: &str = "<p>This node was built without the UI. To get it, run <code>./dev install</code> in a \
+     clone of MetaFlow's repository, or install the <code>metaflow-node</code> package.</p>\n";
 
 pub(super) fn list() -> String {
     let list: String = ENDPOINTS
