@@ -11,6 +11,7 @@ use crate::{
     Failure,
     output::{Format, progress},
     print, printed,
+    time::Moment,
 };
 
 /// Polling interval for `--wait`.
@@ -36,7 +37,8 @@ pub struct Output {
 /// The time range of a command that reads telemetry.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct TimeRange {
-    /// Start of the time range: a duration before now (2h), or a time in UTC (2026-01-02T03:04:05Z).
+    /// Start of the time range: a duration before now (2h), a time with an offset (2026-01-02T03:04:05Z), a
+    /// local time as tables show it (2026-01-02 03:04), a date, or Unix seconds.
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     pub(crate) since: Option<Moment>,
     /// End of the time range, in the same form. Default: now.
@@ -71,7 +73,7 @@ pub struct Wait {
         default_value = "60s",
         value_name = "DURATION",
         requires = "wait",
-        value_parser = humantime::parse_duration
+        value_parser = crate::parse_duration
     )]
     timeout: Duration,
 }
@@ -143,34 +145,6 @@ impl Wait {
                 )));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-}
-
-/// A time, given as a duration before now or as a date.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Moment {
-    Ago(Duration),
-    At(std::time::SystemTime),
-}
-
-impl Moment {
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        (humantime::parse_duration(text).map(Self::Ago))
-            .or_else(|_| humantime::parse_rfc3339_weak(text).map(Self::At))
-            .map_err(|_| "expected a duration such as 10m, or a time such as 2026-01-02T03:04:05Z".to_owned())
-    }
-
-    /// In Unix seconds.
-    pub(crate) fn seconds(self) -> u32 {
-        self.seconds_at(crate::clock::seconds())
-    }
-
-    fn seconds_at(self, now: u32) -> u32 {
-        let seconds = |duration: Duration| u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
-        match self {
-            Self::Ago(ago) => now.saturating_sub(seconds(ago)),
-            Self::At(time) => seconds(time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()),
         }
     }
 }
@@ -248,7 +222,7 @@ fn pause(interval: Duration, took: Duration) -> Duration {
 /// Parses a watch interval. Intervals below the minimum would only add load on the node.
 fn interval(text: &str) -> Result<Duration, String> {
     let least = Duration::from_millis(100);
-    let interval = humantime::parse_duration(text).map_err(|error| format!("{error}; use e.g. 5s"))?;
+    let interval = crate::parse_duration(text).map_err(|error| format!("{error}; use e.g. 5s"))?;
     if interval < least { Err("must not be shorter than 100ms".to_owned()) } else { Ok(interval) }
 }
 

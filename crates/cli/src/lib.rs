@@ -12,6 +12,7 @@ mod cluster;
 mod explore;
 mod manage;
 mod output;
+mod time;
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -27,6 +28,7 @@ use cluster::{
 use explore::{diagnose, incidents, logs, observe, profile, query, requests, top, trace};
 use manage::{agent, alert, audit, cert, dashboard, queries, session, slo, tag, token};
 pub use output::table::aligned;
+pub use time::parse_duration;
 
 /// Invalid usage or configuration, or the command failed.
 pub const USAGE: u8 = 1;

@@ -78,7 +78,7 @@ impl Clock {
         }
     }
 
-    fn read(&self, text: &str) -> Option<i64> {
+    pub(crate) fn read(&self, text: &str) -> Option<i64> {
         // Eight digits are a date (20260102).
         if let Some(number) = text.parse::<i128>().ok().filter(|_| text.len() > 8) {
             return Some(integer_to_micros(number));

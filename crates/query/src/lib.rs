@@ -238,6 +238,13 @@ pub fn is_timezone(name: &str) -> bool {
         .is_ok()
 }
 
+/// Parses a date, a time or a Unix timestamp as SQL does, into microseconds since the Unix epoch. The zone
+/// applies unless the text has an offset.
+pub fn parse_time(text: &str, timezone: Option<&str>) -> Option<i64> {
+    let request = Request { database: None, now_seconds: 0, timezone, is_distributed: false };
+    Clock::new(&request).ok()?.read(text.trim())
+}
+
 /// Formats microseconds since the Unix epoch as the date and time in a zone, with a fraction if there is one.
 /// Returns `None` if the zone is unknown or the time out of range.
 pub fn format_time(micros: i64, timezone: Option<&str>) -> Option<String> {

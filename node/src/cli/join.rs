@@ -42,7 +42,7 @@ pub(crate) struct Init {
     #[arg(long, value_name = "FILE", requires = "ca_certificate")]
     ca_key: Option<PathBuf>,
     /// Lifetime of the join tokens.
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = metaflow_cli::parse_duration)]
     expires_in: Duration,
 }
 

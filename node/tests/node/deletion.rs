@@ -36,6 +36,9 @@ async fn only_the_rows_that_match_are_deleted() {
             assert_eq!(node.sql("", &count(table)).await.rows(), [[json!(2)]], "{table}");
         }
     }
+    let range = ["--since", "2026-03-01T14:00:00.5+08:00", "--until", "1772352000", "--dry-run"];
+    let (_, text) = node.ctl(&[&["delete", "logs", "--all"][..], &range].concat()).await;
+    assert!(text.contains("0 rows from 2026-03-01T06:00:00Z to 2026-03-01T08:00:00Z"), "{text}");
     for signal in ["flows", "profiles", "file-events", "process-events", "devices", "requests"] {
         assert_eq!(node.ctl(&["delete", signal, "--all", "--since", "10m"]).await.0, Some(0), "{signal}");
     }

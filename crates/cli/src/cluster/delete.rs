@@ -1,9 +1,10 @@
 //! `metaflow ctl delete`: deletes rows from every store server.
 
+use metaflow_alerts::timestamp;
 use metaflow_api::endpoints as v1;
 use metaflow_api::stores::{DeleteRows, Deleted};
 
-use crate::{Client, Failure, arguments::Moment, print};
+use crate::{Client, Failure, print, time::Moment};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -15,7 +16,7 @@ pub struct Arguments {
     /// Delete all rows in the time range.
     #[arg(long, conflicts_with = "filter")]
     all: bool,
-    /// The start of the range: a duration such as 2h, or a time in UTC such as 2026-03-01T14:00:00.
+    /// The start of the range: a duration such as 2h, or a time such as 2026-03-01T14:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     since: Moment,
     /// Its end, in the same form.
@@ -28,9 +29,11 @@ pub struct Arguments {
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { signal, filter, all: _, since, until, dry_run } = arguments;
-    let request = DeleteRows { signal, filter, start: since.seconds(), end: until.seconds(), dry_run };
+    let (start, end) = (since.seconds(), until.seconds());
+    let request = DeleteRows { signal, filter, start, end, dry_run };
     let Deleted { matches, unit, note } = client.post(&v1::DELETE_ROWS, &request).await?;
     let what =
         if unit == "rows" { format!("{matches} rows") } else { format!("the samples of {matches} {unit}") };
-    print(&format!("{} {what}; {note}\n", if dry_run { "would delete" } else { "deleted" }))
+    let verb = if dry_run { "would delete" } else { "deleted" };
+    print(&format!("{verb} {what} from {} to {}; {note}\n", timestamp(start), timestamp(end)))
 }

@@ -8,9 +8,10 @@ use metaflow_terminal::escape_line;
 use super::query::local_timezone;
 use crate::{
     Client, Failure,
-    arguments::{Moment, Rendered, View},
+    arguments::{Rendered, View},
     client::warn_if_partial,
     output::{Column, Format, column, document, list, objects, table},
+    time::Moment,
 };
 
 const COLUMNS: [Column; 3] =
@@ -20,7 +21,7 @@ const COLUMNS: [Column; 3] =
 pub struct Arguments {
     /// Only show this service, and the problems that it causes or is affected by.
     service: Option<String>,
-    /// Diagnose the past: how long ago (10m), or a time in UTC (2026-01-02T03:04:05Z).
+    /// Diagnose the past: how long ago (10m), or a time (2026-01-02T03:04:05Z).
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     at: Option<Moment>,
     #[command(flatten)]
@@ -124,10 +125,7 @@ Healthy services: 1 of 2
     #[test]
     fn the_past_is_a_duration_or_a_time() {
         assert_eq!(Moment::parse("10m"), Ok(Moment::Ago(Duration::from_secs(600))));
-        assert_eq!(
-            Moment::parse("1970-01-01T00:01:00Z"),
-            Ok(Moment::At(UNIX_EPOCH + Duration::from_secs(60)))
-        );
+        assert_eq!(Moment::parse("1970-01-01T00:01:00Z"), Ok(Moment::At(60)));
         assert!(Moment::parse("yesterday").is_err());
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     range: TimeRange,
     /// The interval between the samples of a range. Default: a 60th of the range.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::parse_duration)]
     step: Option<Duration>,
     /// Maximum number of log lines or traces. Default: 100.
     #[arg(short = 'n', long, value_name = "N")]

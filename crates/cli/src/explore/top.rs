@@ -24,7 +24,7 @@ pub struct Arguments {
     #[arg(long)]
     once: bool,
     /// Refresh interval. After a slow refresh, the pause is three times as long, up to a minute.
-    #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "5s", value_parser = crate::parse_duration)]
     interval: Duration,
     #[command(flatten)]
     range: TimeRange,

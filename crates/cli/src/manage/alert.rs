@@ -133,7 +133,7 @@ pub enum SilenceCommand {
         /// A PromQL selector, e.g. 'alertname="Incident", service=~"test-.*"'.
         matchers: String,
         /// How long it lasts.
-        #[arg(long = "for", default_value = "2h", value_parser = humantime::parse_duration)]
+        #[arg(long = "for", default_value = "2h", value_parser = crate::parse_duration)]
         duration: Duration,
         /// Why the alerts are silenced.
         #[arg(long)]

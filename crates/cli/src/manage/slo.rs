@@ -59,7 +59,7 @@ pub struct Subject {
     #[arg(long, requires = "service")]
     endpoint: Option<String>,
     /// Count requests as good if they take at most this long, such as 300ms, instead of if they succeed.
-    #[arg(long, requires = "service", value_parser = humantime::parse_duration)]
+    #[arg(long, requires = "service", value_parser = crate::parse_duration)]
     latency: Option<Duration>,
 }
 

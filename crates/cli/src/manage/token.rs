@@ -114,6 +114,6 @@ fn describe(missing: &[MissingNode]) -> Option<String> {
 }
 
 fn seconds(text: &str) -> Result<u32, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| format!("{error}; use e.g. 90d"))?;
+    let duration = crate::parse_duration(text).map_err(|error| format!("{error}; use e.g. 90d"))?;
     u32::try_from(duration.as_secs()).map_err(|_| "too long; omit the option instead".to_owned())
 }

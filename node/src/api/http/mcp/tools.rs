@@ -220,7 +220,7 @@ impl Tool {
         if let Some(missing) = names.iter().take(self.required).find(|name| arguments.text(name).is_empty()) {
             return Err(format!("the argument {missing} is missing"));
         }
-        let since = humantime::parse_duration(&arguments.text_or("since", SINCE_DEFAULT));
+        let since = metaflow_cli::parse_duration(&arguments.text_or("since", SINCE_DEFAULT));
         let since = since.map_err(|error| format!("since: {error}"))?;
         arguments.seconds = u32::try_from(since.as_secs()).unwrap_or(u32::MAX);
         arguments.end = parse_time(&arguments.text_or("time", &now.to_string()))?;
@@ -314,8 +314,8 @@ fn sql(statement: String) -> ForwardRequest {
 }
 
 fn parse_time(text: &str) -> Result<u32, String> {
-    let date = || humantime::parse_rfc3339_weak(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok();
-    let seconds = text.parse().ok().or_else(|| u32::try_from(date()?.as_secs()).ok());
+    let date = || u32::try_from(metaflow_query::parse_time(text, None)? / 1_000_000).ok();
+    let seconds = text.parse().ok().or_else(date);
     seconds.ok_or_else(|| format!("time: {text:?} is neither Unix seconds nor like 2026-01-02T03:04:05Z"))
 }
 
