@@ -198,6 +198,14 @@ pub(crate) fn all(settings: &SettingsMap, kind: Kind) -> BTreeMap<&str, Document
     read(settings, kind, "")
 }
 
+/// The title of each document of a kind, by ID.
+pub(crate) fn titles(settings: &SettingsMap, kind: Kind) -> BTreeMap<String, String> {
+    let titled = |(id, document): (&str, Document<'_>)| {
+        Some((id.to_owned(), document.current().next()?.title().to_owned()))
+    };
+    all(settings, kind).into_iter().filter_map(titled).collect()
+}
+
 /// Copies the settings of one document, so that it can be decompressed without blocking writers.
 pub(crate) fn copy(settings: &SettingsMap, kind: Kind, id: &str) -> SettingsMap {
     let revisions = one(settings, kind, id).0.into_iter();

@@ -8,6 +8,7 @@ use std::{
     sync::LazyLock,
 };
 
+use metaflow_actors::metadata::placement::string_hash;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Map, Value};
 
@@ -157,6 +158,11 @@ struct Report {
 }
 
 pub(crate) fn parse(text: &str) -> Result<Parsed, Error> {
+    parse_among(text, &BTreeMap::new())
+}
+
+/// `titles` has the stored dashboards by UID, which one without a UID replaces only if it has their title.
+pub(crate) fn parse_among(text: &str, titles: &BTreeMap<String, String>) -> Result<Parsed, Error> {
     let invalid = |text: String| Err(Error::Invalid(text));
     if text.len() > CONTENT_BYTES_MAX {
         return invalid(format!("the dashboard exceeds {} MiB", CONTENT_BYTES_MAX >> 20));
@@ -177,7 +183,7 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, Error> {
     if !(1..=TITLE_BYTES_MAX).contains(&title.len()) {
         return invalid(format!("a dashboard needs a title of 1 to {TITLE_BYTES_MAX} bytes"));
     }
-    let uid = model.uid.clone().filter(|uid| !uid.is_empty()).unwrap_or_else(|| slug(&title));
+    let uid = model.uid.clone().filter(|uid| !uid.is_empty()).unwrap_or_else(|| uid_of(&title, titles));
     check_uid(&uid)?;
     let ignored = inspect(&model)?;
     value.insert("uid".to_owned(), uid.clone().into());
@@ -190,9 +196,17 @@ fn with_position(error: serde_json::Error) -> Error {
     Error::Invalid(format!("line {line}, column {column}: {message:.200}"))
 }
 
-fn slug(title: &str) -> String {
+/// The title's ASCII words, and a digest of the title unless they identify it.
+fn uid_of(title: &str, titles: &BTreeMap<String, String>) -> String {
     let words = title.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-    format!("{:.UID_BYTES_MAX$}", Vec::from_iter(words).join("-").to_ascii_lowercase())
+    let slug = Vec::from_iter(words).join("-").to_ascii_lowercase();
+    let plain = format!("{slug:.UID_BYTES_MAX$}");
+    let digest = format!("-{:08x}", string_hash(0, title) as u32);
+    let distinct =
+        format!("{slug:.0$}{digest}", UID_BYTES_MAX - digest.len()).trim_start_matches('-').to_owned();
+    let is_whole = title.is_ascii() && plain == slug && !slug.is_empty();
+    let is_identified = titles.get(&plain).map_or(is_whole, |holder| holder == title);
+    if is_identified && !titles.contains_key(&distinct) { plain } else { distinct }
 }
 
 fn check_uid(uid: &str) -> Result<(), Error> {

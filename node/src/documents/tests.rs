@@ -101,6 +101,24 @@ fn malformed_dashboards_are_refused_with_the_position() {
 }
 
 #[test]
+fn different_titles_get_different_uids_and_keep_them() {
+    let long = "A title that is longer than a UID may be, number";
+    let (first, second) = (format!("{long} 1"), format!("{long} 2"));
+    let titles = ["订单 Redis", "支付 Redis", "Заказы", "Платежи", "C++ API", "C# API", "?", &first, &second];
+    let uid = |title: &str, stored: &BTreeMap<String, String>| {
+        dashboard::parse_among(&serde_json::json!({ "title": title }).to_string(), stored).unwrap().uid
+    };
+    let mut stored = BTreeMap::from([("redis".to_owned(), titles[0].to_owned())]);
+    for title in titles.iter().chain(titles.iter().rev()) {
+        stored.insert(uid(title, &stored), (*title).to_owned());
+    }
+    assert_eq!(stored.len(), titles.len(), "{stored:?}");
+    assert_eq!([&stored["redis"], &stored["c-api"]], [titles[0], "C++ API"]);
+    stored.remove("c-api");
+    assert_eq!(stored[&uid("C# API", &stored)], "C# API");
+}
+
+#[test]
 fn what_the_ui_ignores_is_listed() {
     let text = r#"{"dashboard": {
         "title": "My Shop!", "templating": {"list": [{"name": "f", "type": "adhoc"}]},

@@ -102,8 +102,12 @@ async fn change_dashboard(
         let (kind, author) = (Kind::Dashboard, author(&cluster, identity));
         match request.map_err(|rejection| Error::Invalid(rejection.body_text()))?.0 {
             DashboardChange::Save { json, replaces, dry_run } => {
-                let dashboard::Parsed { uid, title, json, ignored } =
-                    blocking(move || dashboard::parse(&json)).await?;
+                let settings = fleet.dictionary.records().settings();
+                let parse = move || {
+                    let titles = documents::titles(&settings.borrow(), kind);
+                    dashboard::parse_among(&json, &titles)
+                };
+                let dashboard::Parsed { uid, title, json, ignored } = blocking(parse).await?;
                 let edit = Edit { kind, id: uid, title, content: Some(json), replaces };
                 Ok(DocumentChanged { ignored, ..apply(&fleet, edit, author, dry_run).await? })
             }
