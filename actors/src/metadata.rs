@@ -5,6 +5,7 @@ pub mod address_matcher;
 pub mod dictionary;
 pub mod ids;
 pub mod overrides;
-pub mod placement;
 pub mod records;
 pub mod resources;
+
+pub use metaflow_placement as placement;

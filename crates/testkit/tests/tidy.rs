@@ -28,7 +28,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("clickhouse", &["actors/src/"], true),
     ("chitchat", &["node/src/"], true),
     ("libloading", &["crates/engine/src/"], true),
-    ("consistent_hash", &["actors/src/metadata/placement/"], true),
+    ("consistent_hash", &["crates/placement/src/"], true),
     ("sqlparser", &["crates/query/src/sql"], false),
     ("rmcp", &["node/src/api/http/mcp"], false),
     ("wasmi", &["crates/plugin-host/src/"], true),
@@ -98,7 +98,7 @@ const PURE: &[&str] = &[
     "agent/src/ebpf/sockets",
     "agent/src/ebpf/events",
     "actors/src/labeler/",
-    "actors/src/metadata/placement",
+    "crates/placement/src/",
 ];
 
 const IMPURE: &[&str] = &[

@@ -73,10 +73,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "controller",
         ],
     ),
-    (
-        "actors/src/metadata",
-        &["ids", "address_matcher", "placement", "records", "dictionary", "resources", "overrides"],
-    ),
+    ("actors/src/metadata", &["ids", "address_matcher", "records", "dictionary", "resources", "overrides"]),
 ];
 
 /// The module path of a file or directory below `src`.

@@ -19,15 +19,15 @@ const STRIDE: u16 = 0x9e37;
 
 /// Each key's primary and fallbacks, as node IDs; 0 means none.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Table<const N: usize> {
-    pub(super) rows: Vec<[u16; N]>,
-    pub(super) loads: Vec<Load>,
+pub(crate) struct Table<const N: usize> {
+    pub(crate) rows: Vec<[u16; N]>,
+    pub(crate) loads: Vec<Load>,
 }
 
 impl<const N: usize> Table<N> {
     /// Fills the first `listed` entries of each row, as far as there are nodes. `keys` must be a power of
     /// two.
-    pub(super) fn new(pool: &mut Pool<'_>, keys: u16, listed: usize) -> Self {
+    pub(crate) fn new(pool: &mut Pool<'_>, keys: u16, listed: usize) -> Self {
         let mut rows = vec![[0; N]; usize::from(keys)];
         let capacities = pool.capacities(keys);
         let first = primaries(pool, keys, &capacities);

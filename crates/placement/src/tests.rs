@@ -9,7 +9,7 @@ use proptest::{
 };
 
 use super::{view::WEIGHT_MAX, *};
-use crate::metadata::placement::ring::ring_of;
+use crate::ring::ring_of;
 
 const ONE: &str = "north";
 const TWO: &str = "south";

@@ -11,7 +11,7 @@ use super::{PARTITIONS, PartitionId, SHARDS, ShardId};
 
 /// Virtual nodes per unit of weight. More take longer to sort; fewer increase variance in small clusters. At
 /// 1,024, the shares of five nodes have a standard deviation of 2.5%, half of the capacity headroom.
-pub(super) const STRATA: usize = 1 << STRATA_BITS;
+pub(crate) const STRATA: usize = 1 << STRATA_BITS;
 const STRATA_BITS: u32 = 10;
 
 /// The constants of SplitMix64 (Steele, Lea, Flood 2014).
@@ -35,7 +35,7 @@ pub fn entry_hash(kind: Kind, id: u32, name: &str) -> u64 {
 }
 
 /// A region's key on the ring of regions.
-pub(super) fn region_key(name: &str) -> u64 {
+pub(crate) fn region_key(name: &str) -> u64 {
     text(0, name)
 }
 
@@ -69,24 +69,24 @@ const fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-pub(super) const fn pair(a: u64, b: u64) -> u64 {
+pub(crate) const fn pair(a: u64, b: u64) -> u64 {
     mix(a.wrapping_mul(GOLDEN) ^ mix(b.wrapping_add(GOLDEN)))
 }
 
 /// A point on the ring, which spans all of `u64`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Point(pub(super) u64);
+pub(crate) struct Point(pub(crate) u64);
 
 impl Point {
     /// Point number `at` of `count` evenly spaced points. `count` must be a power of two.
-    pub(super) const fn even(at: u16, count: u16) -> Self {
+    pub(crate) const fn even(at: u16, count: u16) -> Self {
         Self((at as u64) << (u64::BITS - count.trailing_zeros()))
     }
 }
 
 /// The position of virtual node `seq` of `node`. [`STRATA`] consecutive virtual nodes each fall in a
 /// different stratum.
-pub(super) fn virtual_point(node: u64, seq: u64) -> u64 {
+pub(crate) fn virtual_point(node: u64, seq: u64) -> u64 {
     let stratum = seq % STRATA as u64;
     let key = pair(node, seq / STRATA as u64);
     let offset = permute(stratum, key);

@@ -23,15 +23,15 @@ const CAPACITY_PERCENT: u64 = 105;
 const ROUND_DOWN_FROM: u64 = 128;
 
 /// Index of a node in its pool.
-pub(super) type Slot = u16;
+pub(crate) type Slot = u16;
 
 /// A consistent hash ring: adding or removing a member never changes the relative order of the others for any
 /// key.
-pub(super) struct Ring(StaticHashRing<'static, u64, Slot, Strata>);
+pub(crate) struct Ring(StaticHashRing<'static, u64, Slot, Strata>);
 
 impl Ring {
     /// Builds a ring from `(key, slot, weight)` tuples.
-    pub(super) fn new(nodes: impl Iterator<Item = (u64, Slot, u8)>) -> Self {
+    pub(crate) fn new(nodes: impl Iterator<Item = (u64, Slot, u8)>) -> Self {
         Self(StaticHashRing::new(
             Strata,
             nodes
@@ -40,12 +40,12 @@ impl Ring {
     }
 
     /// All nodes, most preferred first.
-    pub(super) fn order(&self, point: Point) -> Order<'_> {
+    pub(crate) fn order(&self, point: Point) -> Order<'_> {
         Order(self.0.calc_candidates(&point))
     }
 }
 
-pub(super) struct Order<'a>(Candidates<'a, u64, Slot>);
+pub(crate) struct Order<'a>(Candidates<'a, u64, Slot>);
 
 impl Iterator for Order<'_> {
     type Item = Slot;
@@ -56,19 +56,19 @@ impl Iterator for Order<'_> {
 }
 
 /// The nodes that share the keys of one table.
-pub(super) struct Pool<'a> {
+pub(crate) struct Pool<'a> {
     /// Sorted by ID. A [`Slot`] indexes into this.
-    pub(super) members: Vec<&'a Member>,
+    pub(crate) members: Vec<&'a Member>,
     /// Each member's zone index.
     zones: Vec<u16>,
     zone_count: usize,
-    pub(super) ring: Ring,
+    pub(crate) ring: Ring,
     /// Cached rings that exclude certain zones.
     rings_excluding: HashMap<Vec<u16>, Ring>,
 }
 
 impl<'a> Pool<'a> {
-    pub(super) fn new(members: Vec<&'a Member>) -> Self {
+    pub(crate) fn new(members: Vec<&'a Member>) -> Self {
         let mut numbers = HashMap::new();
         let zones = members
             .iter()
@@ -83,7 +83,7 @@ impl<'a> Pool<'a> {
     }
 
     /// How many of `keys` each member may take: its weighted share plus 5%. The total is at least `keys`.
-    pub(super) fn capacities(&self, keys: u16) -> Vec<u16> {
+    pub(crate) fn capacities(&self, keys: u16) -> Vec<u16> {
         let weight: u64 = self.members.iter().map(|member| u64::from(member.weight())).sum();
         let capacity = |member: &&Member| {
             let part = u64::from(keys) * u64::from(member.weight());
@@ -97,7 +97,7 @@ impl<'a> Pool<'a> {
 
     /// The next fallback after `chosen`: the key's most preferred member in an unused zone, else outside the
     /// primary's zone, else anywhere.
-    pub(super) fn next_fallback(&mut self, point: Point, chosen: &[Slot]) -> Option<Slot> {
+    pub(crate) fn next_fallback(&mut self, point: Point, chosen: &[Slot]) -> Option<Slot> {
         let mut used: Vec<u16> = chosen.iter().map(|&slot| self.zones[usize::from(slot)]).collect();
         let first = used.first().copied();
         used.sort_unstable();
@@ -126,7 +126,7 @@ impl<'a> Pool<'a> {
 }
 
 /// A ring of a subset of the members. Their relative order is the same on every ring.
-pub(super) fn ring_of(members: &[&Member], included: impl Fn(Slot) -> bool) -> Ring {
+pub(crate) fn ring_of(members: &[&Member], included: impl Fn(Slot) -> bool) -> Ring {
     let nodes = members.iter().zip(0..).filter(|&(_, slot)| included(slot));
     Ring::new(nodes.map(|(member, slot)| (u64::from(member.node_id.get()), slot, member.weight())))
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::metadata::ids::NodeId;
+use crate::ids::NodeId;
 
 /// Weights are capped at this, so a node has at most this multiple of the smallest share. The number of
 /// virtual nodes grows with the weight.
@@ -36,7 +36,7 @@ pub struct Member {
 }
 
 impl Member {
-    pub(super) fn weight(&self) -> u8 {
+    pub(crate) fn weight(&self) -> u8 {
         self.weight.clamp(1, WEIGHT_MAX)
     }
 }

@@ -18,6 +18,7 @@
 mod assign;
 mod explain;
 mod hash;
+pub mod ids;
 mod ring;
 pub mod view;
 
@@ -30,7 +31,7 @@ pub use hash::{entry_hash, partition_of, shard_of, string_hash};
 use ring::{Pool, Ring, Slot};
 pub use view::{Member, State, View};
 
-use crate::metadata::ids::NodeId;
+use crate::ids::NodeId;
 
 /// Agent shards per region. With 100,000 agents a shard has six, so load is balanced without moving
 /// individual agents.

@@ -8,7 +8,7 @@ use super::{
     pool,
     ring::{Slot, ring_of},
 };
-use crate::metadata::ids::NodeId;
+use crate::ids::NodeId;
 
 /// A shard's placement and the reasons for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
