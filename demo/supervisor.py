@@ -67,7 +67,6 @@ def instrumentation(version):
         "OTEL_EXPORTER_OTLP_ENDPOINT": NODE_URL,
         "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf",
         "OTEL_METRIC_EXPORT_INTERVAL": "10000",
-        "OTEL_PYTHON_LOGGING_AUTO_INSTRUMENTATION_ENABLED": "true",
     }
 
 

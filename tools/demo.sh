@@ -98,7 +98,7 @@ alive() {
 install_shop() {
     /usr/bin/python3 -m venv --clear --without-pip --system-site-packages "$SHOP_PYTHON" &&
         pip_into "$SHOP_PYTHON" --constraint "$SENDER_SOURCES/requirements.txt" flask opentelemetry-distro \
-            opentelemetry-exporter-otlp-proto-http opentelemetry-instrumentation-{flask,requests} &&
+            opentelemetry-exporter-otlp-proto-http opentelemetry-instrumentation-{flask,logging,requests} &&
         cp "$SENDER_SOURCES/requirements.txt" "$SHOP_PYTHON/installed.txt"
 }
 

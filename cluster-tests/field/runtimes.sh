@@ -79,7 +79,7 @@ is_named_after() { curl -sf "$1/burn" && [ "$(profile_cell "$2")" = Yes ]; }
 
 traffic() {
     local at name url
-    cp -r "$FIELD/runtimes" . && cd runtimes || return
+    cp -R "$FIELD/runtimes" . && cd runtimes || return
     certificate server
     background python3 "$FIELD/server.py" "$TLS_BACKEND" server.crt server.key
     for at in "${!RUNTIMES[@]}"; do

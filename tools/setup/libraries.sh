@@ -103,7 +103,7 @@ compile_rocksdb() {
     (cd "$ROOT" && cargo fetch --locked) || return 1
     manifest=$(cd "$ROOT" && cargo metadata --locked --format-version 1 |
         grep -o '"manifest_path":"[^"]*/librocksdb-sys-[^"]*"' | cut -d'"' -f4)
-    cp -r "$(dirname "$manifest")" "$crate" && cp "$ROOT/Cargo.lock" "$crate/" &&
+    cp -R "$(dirname "$manifest")" "$crate" && cp "$ROOT/Cargo.lock" "$crate/" &&
         mkdir "$crate/rocksdb/together" || return 1
     echo '[workspace]' >>"$crate/Cargo.toml"
     # The crate supplies its own util/build_version.cc.

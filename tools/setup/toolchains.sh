@@ -21,7 +21,7 @@ TEST_PACKAGES=(
 )
 TEST_SERVERS=(nginx redis postgresql haproxy mariadb)
 # Go versions tested in addition to Debian's: the latest and an intermediate one.
-TEST_GO_VERSIONS=(1.23.9 1.27.3)
+TEST_GO_VERSIONS=(1.23.9 1.27.5)
 
 # Clones share one target directory, and cargo detects changes by mtime only. If another clone was built last,
 # touch all files in this one to force a rebuild.
@@ -92,7 +92,7 @@ setup_rust() {
 setup_tools() {
     local list=$ROOT/tools/requirements/tools.txt
     if ! cmp -s "$list" "$TOOLS/installed.txt"; then
-        logged "fetch the tools (nextest, deny, shear, typos, shellcheck)" pip_install "$TOOLS" "$list"
+        logged "fetch the tools (nextest, deny, shear, typos, shellcheck, ruff, mypy)" pip_install "$TOOLS" "$list"
         cp "$list" "$TOOLS/installed.txt"
     fi
     say "tools: $TOOLS"
