@@ -2,6 +2,9 @@
 //! machine's kernel. They need root and BPF, so their names contain `as_root`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[cfg(target_arch = "x86_64")]
+#[path = "host_events/budgets.rs"]
+mod budgets;
 #[path = "host_events/languages.rs"]
 mod languages;
 #[path = "host_events/watch.rs"]
@@ -53,6 +56,21 @@ fn busy_program_is_symbolized_and_timed_as_root() {
 #[cfg(target_arch = "x86_64")]
 #[test]
 fn stacks_without_frame_pointers_are_whole_as_root() {
+    check_unwinding(|sampled, pid| {
+        // Stacks are not copied while the agent is behind. How soon it catches up is a matter for `budgets`.
+        let mut rows = Vec::new();
+        let has_kept_up = holds_within(TEST_TIMEOUT, || {
+            rows = sampled.until(pid, |rows| micros(rows, ";compare") > 1_500_000);
+            sampled.take_uncopied() == 0
+        });
+        assert!(has_kept_up, "{rows:#?}");
+        rows
+    });
+}
+
+/// Checks the rows that `collect` returns for a program without frame pointers.
+#[cfg(target_arch = "x86_64")]
+fn check_unwinding(collect: impl FnOnce(&mut StackCollector, u32) -> Vec<Row>) {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("optimized");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host_events/optimized.c");
@@ -62,14 +80,7 @@ fn stacks_without_frame_pointers_are_whole_as_root() {
     StackCollector::start(false, true).until(optimized.id(), |rows| micros(rows, ";main;rest;usleep;") > 0);
     let mut sampled = StackCollector::start(true, false);
     sampled.ignore_others(optimized.id());
-    // Stacks are not copied while the agent is behind, as when the first sample in the kernel makes it read
-    // the kernel's symbols. That can happen at any time.
-    let mut rows = Vec::new();
-    let has_kept_up = holds_within(TEST_TIMEOUT, || {
-        rows = sampled.until(optimized.id(), |rows| micros(rows, ";compare") > 1_500_000);
-        sampled.take_uncopied() == 0
-    });
-    assert!(has_kept_up, "{rows:#?}");
+    let mut rows = collect(&mut sampled, optimized.id());
     rows.retain(|row| row.folded.contains(";compare"));
     let (sorting, cut) = (micros(&rows, ";serve;sort_orders;"), micros(&rows, ";[...];hoard;compare"));
     assert!(sorting > 0 && cut > 0 && sorting + cut > micros(&rows, "") * 95 / 100, "{rows:#?}");

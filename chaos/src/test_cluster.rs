@@ -406,10 +406,10 @@ impl<'a> TestCluster<'a> {
         Ok(())
     }
 
-    /// Checks I9.
+    /// Checks I9, in release builds: unoptimized code alone takes half of the budget.
     pub fn check_memory(&self, node: usize) -> Result<()> {
         // A node that is down uses no memory.
-        if self.nodes[node].pid().is_none() {
+        if cfg!(debug_assertions) || self.nodes[node].pid().is_none() {
             return Ok(());
         }
         let peak = self.nodes[node].peak_bytes()?;

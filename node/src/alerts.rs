@@ -219,8 +219,9 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
             group_ids.extend(ctx.config().group_ids().cloned());
         }
         runners.retain(|_, runner| !runner.is_finished());
+        let uptime = started.elapsed() + Duration::from_secs(clock::lead_seconds("uptime").into());
         for id in group_ids.iter().map(String::as_str).chain([detector::ID]) {
-            let is_held_back = id.starts_with(rules::BUILTIN) && started.elapsed() < BUILTIN_DELAY;
+            let is_held_back = id.starts_with(rules::BUILTIN) && uptime < BUILTIN_DELAY;
             if !is_held_back && !runners.contains_key(id) && ctx.owns(id) {
                 let runner = match id {
                     detector::ID => tokio::spawn(detector::run(Arc::clone(&ctx))),

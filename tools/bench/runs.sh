@@ -38,6 +38,7 @@ cmd_bench() {
     done
     if [[ intake = *"$part"* ]]; then bench_intake "$@"; fi
     if [[ java_agent = *"$part"* ]]; then bench_java_agent; fi
+    if [[ budgets = *"$part"* ]]; then check_budgets; fi
     if [[ idle = *"$part"* ]]; then bench_idle; fi
     if [[ demo = *"$part"* ]]; then bench_demo; fi
     say "results are in bench/"
@@ -49,7 +50,7 @@ bench_java_agent() {
     cmd_build
     {
         printf '%s, commit %s\n\n' "$(describe_processor)" "$(git rev-parse --short HEAD)"
-        /usr/bin/python3 bench/java_agent.py "$CARGO_TARGET_DIR/release/metaflow-agent"
+        PATH=$DEBIAN_PATH:$PATH /usr/bin/python3 bench/java_agent.py "$CARGO_TARGET_DIR/release/metaflow-agent"
     } | tee bench/java_agent.txt || fail "java_agent" "see the output above"
 }
 

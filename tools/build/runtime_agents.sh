@@ -18,7 +18,9 @@ build_runtime_agent() {
     local cross=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross)
     [ "$(uname -m)" = x86_64 ] || cross=(gcc-x86-64-linux-gnu libc6-dev-amd64-cross)
     setup_packages "${BUILD_PACKAGES[@]}" "${@:3}" "${cross[@]}"
-    python3 "$ROOT/agent/$1/build.py" || fail "the build of agent/$1" "see the compiler output above"
+    # Debian's compilers, so that the committed files do not depend on the host.
+    PATH=$DEBIAN_PATH:$PATH /usr/bin/python3 "$ROOT/agent/$1/build.py" ||
+        fail "the build of agent/$1" "see the compiler output above"
     runtime_sources_hash "$1" >"$ROOT/agent/$1/sources.sha256"
     say "$(stat -c %s "$ROOT/agent/$1/$2") bytes in agent/$1/$2"
 }

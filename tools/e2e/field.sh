@@ -153,8 +153,7 @@ field_agent_settings() {
 
 field_start() {
     build_quickly
-    # The client libraries are installed for Debian's Python.
-    PATH=/usr/bin:$PATH
+    PATH=$DEBIAN_PATH:$PATH
     DEMO=$(mktemp -d "${TMPDIR:-/tmp}/metaflow-field.XXXXXX")
     # PostgreSQL and MariaDB run as nobody, who cannot access the cache directory.
     chmod 755 "$DEMO"

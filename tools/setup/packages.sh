@@ -4,6 +4,8 @@
 
 SERVERS=$CACHE/servers
 export PATH=$ROOT/tools/bin:$SERVERS/usr/sbin:$SERVERS/usr/bin:$SERVERS/postgresql:$PATH
+# First in PATH for programs that need Debian's Python, Java or Go, or the libraries that apt gives them.
+DEBIAN_PATH=/usr/lib/jvm/default-java/bin:/usr/bin
 
 # --- apt ---
 

@@ -36,7 +36,7 @@ bare_run() {
     say "bare $BARE_SUITE: ./dev $*"
     local script
     script="set -euo pipefail; $(declare -f bare_inside); bare_inside \"\$@\""
-    as_root env PASSWORD="$BARE_PASSWORD" python3 "$ROOT/tools/test/terminal.py" \
+    as_root env PASSWORD="$BARE_PASSWORD" /usr/bin/python3 "$ROOT/tools/test/terminal.py" \
         unshare --mount --propagation private bash -c "$script" bash "$BARE_ROOT" $BARE_USER ./dev "$@" ||
         fail "./dev $* on the bare system" "see the output above; --keep preserves it in $BARE_ROOT"
 }
@@ -50,7 +50,7 @@ bare_create() {
         as_root debootstrap --variant=minbase --include=sudo "$BARE_SUITE" "$BARE_ROOT"
     as_root cp /etc/resolv.conf /etc/hosts "$BARE_ROOT/etc"
     as_root mkdir -p "$BARE_ROOT/$certificates"
-    as_root cp -r "/$certificates/." "$BARE_ROOT/$certificates/" 2>/dev/null || true
+    as_root cp -R "/$certificates/." "$BARE_ROOT/$certificates/" 2>/dev/null || true
     for file in $(grep -rlsi proxy /etc/apt/apt.conf.d || true); do
         as_root cp "$file" "$BARE_ROOT/etc/apt/apt.conf.d/"
     done
@@ -100,7 +100,7 @@ cmd_bare() {
     if [ $again = 0 ] || [ ! -x "$BARE_ROOT/bin/bash" ]; then bare_create; fi
     if [ $with_rust = 1 ]; then
         setup_rust
-        as_root cp -ru "$(cd "$ROOT" && rustc --print sysroot)"/{bin,lib} "$BARE_ROOT/usr/local"
+        as_root cp -Ru "$(cd "$ROOT" && rustc --print sysroot)"/{bin,lib} "$BARE_ROOT/usr/local"
     fi
     BARE_PASSWORD=$SRANDOM$SRANDOM
     as_root chroot "$BARE_ROOT" chpasswd <<<"$BARE_USER:$BARE_PASSWORD"

@@ -142,7 +142,7 @@ kernel_peers() {
             "$ROOT/agent/tests/host_events/$name.c" || return 1
     done
     GO111MODULE=off GOPATH=/usr/share/gocode GOFLAGS='' GOCACHE="$CACHE/kernels/go-build" \
-        go build -o "$1/shop" "$ROOT/agent/tests/ebpf_capture/go/shop.go"
+        /usr/bin/go build -o "$1/shop" "$ROOT/agent/tests/ebpf_capture/go/shop.go"
 }
 
 # boot_kernel VERSION: boots the kernel and reads the verdict from the last console line. QEMU runs

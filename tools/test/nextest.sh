@@ -31,11 +31,22 @@ nextest_as_root() (
     require_root "to run the tests, which load eBPF"
     cargo nextest list "${TEST_TARGETS[@]}" --list-type binaries-only --message-format json \
         >"$dir/binaries.json" && cargo metadata --locked --format-version 1 >"$dir/cargo.json" || return
-    # Reports, caches and regression files that the tests have written.
-    is_root || trap 'as_root chown -R --from=0 "$(id -u):$(id -g)" "$ROOT" "$CARGO_TARGET_DIR"' EXIT
-    as_root_with_environment cargo-nextest nextest run \
+    # Hundreds of stores sync every part, so their files are in memory. The size only has to exceed the space
+    # that nodes keep free.
+    scratch=$(mktemp -d /tmp/mf.XXXX)
+    trap 'clean_up_after_tests "$scratch"' EXIT
+    as_root mount -t tmpfs -o size=64G,mode=1777 tmpfs "$scratch"
+    as_root_with_environment TMPDIR="$scratch" cargo-nextest nextest run \
         --binaries-metadata "$dir/binaries.json" --cargo-metadata "$dir/cargo.json" "$@"
 )
+
+# clean_up_after_tests SCRATCH_DIRECTORY
+clean_up_after_tests() {
+    ! mountpoint -q "$1" || as_root umount --lazy "$1"
+    rmdir "$1"
+    # Reports, caches and regression files that the tests have written.
+    is_root || as_root chown -R --from=0 "$(id -u):$(id -g)" "$ROOT" "$CARGO_TARGET_DIR"
+}
 
 # Whether tests can create a cgroup (v1 or v2) with a memory limit.
 has_memory_cgroup() {
@@ -102,9 +113,16 @@ run_long_tests() {
 
 run_chaos_tests() { METAFLOW_TEST_ALL=1 run_tests all 'package(metaflow-chaos)'; }
 
+# Checks the bounds on CPU, memory and time, one at a time. They mean nothing for unoptimized code.
+check_budgets() {
+    local TEST_TARGETS=(--locked --release --tests --package=metaflow-{agent,node,chaos,cluster-tests})
+    cd "$ROOT"
+    run_tests budgets 'all()'
+}
+
 # Lists the slowest tests of a profile's last run, from nextest's JUnit report.
 slowest_tests() {
-    python3 - "$ROOT/target/nextest/$1/junit.xml" <<'END'
+    /usr/bin/python3 - "$ROOT/target/nextest/$1/junit.xml" <<'END'
 import sys, xml.etree.ElementTree as tree
 cases = tree.parse(sys.argv[1]).iter("testcase")
 tests = [(float(case.get("time")), case.get("classname"), case.get("name")) for case in cases]

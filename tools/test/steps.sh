@@ -4,13 +4,13 @@
 # The steps of `./dev test all`, which are independent of each other. Those that depend on downloads are
 # early, so that their failures show early.
 ALL_STEPS=(ui lint kernels go long-tests chaos browser incidents grafana field kubernetes systemd ansible fuzz
-    hostile doc ebpf aarch64)
+    hostile doc ebpf aarch64 budgets install)
 declare -A STEP_COMMAND=(
     [ui]=check_ui [lint]=cmd_lint [tests]=run_default_tests [kernels]=cmd_kernels [go]=cmd_go
     [long-tests]=run_long_tests [chaos]=run_chaos_tests [browser]=check_ui_in_browser
     [incidents]=cmd_incidents [grafana]=cmd_grafana [field]=cmd_field [kubernetes]=cmd_kubernetes
     [systemd]=cmd_systemd [ansible]=cmd_ansible [fuzz]=cmd_fuzz [doc]=cmd_doc [ebpf]=check_ebpf_object
-    [aarch64]=check_other_target [hostile]=cmd_hostile
+    [aarch64]=check_other_target [hostile]=cmd_hostile [budgets]=check_budgets [install]=check_install
 )
 
 test_usage="usage: ./dev test [all | STEP ...] [--list] [--strict] [--allow-skip NAME ...] [--times]

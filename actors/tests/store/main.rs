@@ -8,7 +8,6 @@
 mod access;
 mod attributes;
 mod buffering;
-mod closing_proxy;
 mod counting;
 mod crash;
 mod decoding;
@@ -33,6 +32,7 @@ mod regexes;
 mod resources;
 mod retention;
 mod rollups;
+mod slow;
 mod sql;
 mod stand_ins;
 mod summaries;

@@ -43,7 +43,7 @@ async fn a_request_fails_soon_after_its_server_has_rebooted_as_root() {
     assert!(bootstrap.output().await.unwrap().status.success());
     let tls = Client::load(ClientFiles { ca: dir.path().join("ca.crt"), identity: None }, HTTP_1).unwrap();
     let check = async |scheme: &str, tls: Option<&Client>| {
-        let mut python = Command::new("python3");
+        let mut python = Command::new("/usr/bin/python3");
         python.args(["-c", SERVER, scheme]).current_dir(dir.path()).stdout(Stdio::piped());
         let mut server = python.kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();

@@ -1,5 +1,7 @@
 //! Full SQL on the real engine: results are those worked out by hand, and filters still skip rows.
 
+mod slow;
+
 use metaflow_actors::{querier::TRIAL_SETTINGS, store::Store};
 use metaflow_engine::regions;
 use metaflow_engine::supervisor::{Config, Engine, Peering};
@@ -123,15 +125,6 @@ pub(crate) async fn one_of_two_shards(
     let settings = DISTRIBUTED_SETTINGS.into_iter().filter(|(name, _)| *name != "skip_unavailable_shards");
     let settings = settings.chain([("skip_unavailable_shards", "1")]).collect();
     (engine, store, regions::servers([own, other].map(regions::host)), settings)
-}
-
-#[tokio::test]
-async fn distributed_queries_return_the_same_rows() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store, servers, settings) = one_of_two_shards(dir.path()).await;
-    fill(&store).await;
-    check_cases(&store, Some(&servers), &settings).await;
-    engine.stop().await;
 }
 
 #[tokio::test]

@@ -2,11 +2,10 @@
 //! binaries, because `./dev kernels` runs them in virtual machines.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod ceilings;
+mod budgets;
 mod corpus_flows;
 mod hostile_processes;
 mod http2_peers;
 mod live_capture;
-mod memory;
 mod old_kernel;
 mod translated_addresses;

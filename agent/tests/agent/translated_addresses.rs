@@ -60,7 +60,8 @@ impl Peer {
     /// `network` is the third octet of its address.
     fn start(program: &str, network: u8) -> Self {
         let mut command = Command::new("unshare");
-        command.args(["--net", "python3", "-c", program]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args(["--net", "/usr/bin/python3", "-c", program]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let mut peer = Self(child, output);

@@ -1,5 +1,8 @@
 //! Go programs: requests over TLS, and requests sent by their goroutines.
 
+#[path = "go/slow.rs"]
+mod slow;
+
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -22,7 +25,7 @@ const COMPILER_ENV: &str = "METAFLOW_TEST_GO";
 
 /// The versions that `./dev setup` caches: the newest, whose format has changed since 1.26, and an
 /// intermediate one.
-const NEWEST_GO: &str = "1.27.3";
+const NEWEST_GO: &str = "1.27.5";
 const INTERMEDIATE_GO: &str = "1.23.9";
 
 /// Path of the cached compiler for a Go version.
@@ -34,12 +37,12 @@ fn compiler(version: &str) -> PathBuf {
     compiler
 }
 
-/// Builds a test program with the system's Go, or with the version under test.
+/// Builds a test program with Debian's Go, or with the version under test.
 pub(crate) fn build(name: &str, flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
     if let Some(programs) = std::env::var_os(PROGRAMS_ENV) {
         return (tempfile::tempdir().unwrap(), Path::new(&programs).join(name));
     }
-    let compiler = std::env::var_os(COMPILER_ENV).map_or_else(|| PathBuf::from("go"), PathBuf::from);
+    let compiler = std::env::var_os(COMPILER_ENV).map_or_else(|| "/usr/bin/go".into(), PathBuf::from);
     build_with(&compiler, name, flags)
 }
 
@@ -268,41 +271,6 @@ fn tls_of_newest_go_is_captured_as_root() {
     check_shop(&program, true, Some("1"));
 }
 
-/// The binary is stripped, position-independent and linked by the C linker, so the function table has no
-/// section of its own and the loader relocates its addresses.
-#[test]
-fn tls_of_externally_linked_go_program_is_captured_as_root() {
-    let flags = ["-buildmode=pie", "-ldflags=-s -w -linkmode=external"];
-    let (_dir, program) = build_with(&compiler(INTERMEDIATE_GO), "shop", &flags);
-    check_shop(&program, true, Some("1"));
-}
-
-/// A leftover probe for the old binary would land in the middle of an instruction of the new one.
-#[test]
-fn probed_binary_can_be_overwritten_and_rerun_as_root() {
-    let [(dir, old), (_dir, new)] =
-        [INTERMEDIATE_GO, NEWEST_GO].map(|version| build_with(&compiler(version), "shop", &[]));
-    let program = dir.path().join("store");
-    std::fs::copy(old, &program).unwrap();
-    let mut watch = Watch::start(large_ring_settings());
-    let mut store = TestProcess::start(Command::new(&program).arg("store"));
-    store.line();
-    watch.wait_for_libraries(&store);
-    drop(store);
-    assert_ne!(watch.probes_below(dir.path()), [0; 2]);
-    // `cp` overwrites the file in place.
-    watch.run(Command::new("cp").args([&new, &program]));
-    assert_eq!(watch.probes_below(dir.path()), [0; 2]);
-    let mut store = TestProcess::start(Command::new(&program).arg("store"));
-    let port = store.line();
-    for _ in 0..10 {
-        let response =
-            watch.run(Command::new("curl").args(["-sS", &format!("http://127.0.0.1:{port}/stock/1_1")]));
-        assert!(!response.is_empty());
-    }
-    watch.wait_for_libraries(&store);
-}
-
 /// Guessed offsets could link unrelated requests.
 #[test]
 fn stripped_program_of_unknown_go_version_is_counted_not_probed_as_root() {
@@ -311,7 +279,7 @@ fn stripped_program_of_unknown_go_version_is_counted_not_probed_as_root() {
     let mut bytes = std::fs::read(&program).unwrap();
     let offsets: Vec<usize> = memchr::memmem::find_iter(&bytes, &known).collect();
     for at in offsets {
-        // Change 1.27.3 to 1.97.3.
+        // Change 1.27.5 to 1.97.5.
         bytes[at + "go1.".len()] = b'9';
     }
     std::fs::write(&program, bytes).unwrap();

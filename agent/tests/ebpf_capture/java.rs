@@ -1,5 +1,8 @@
 //! The Java agent, loaded into a running JVM: Tomcat, Netty and a blocking server.
 
+#[path = "java/slow.rs"]
+mod slow;
+
 use metaflow_agent::ebpf::loader::Settings;
 
 use super::shop::Shop;
@@ -14,7 +17,7 @@ const NETTY_TLS: u16 = 7104;
 const BLOCKING_TLS: u16 = 7105;
 const NETTY_WARMED_TLS: u16 = 7106;
 
-const JAVA: &str = "/usr/bin/java";
+const JAVA: &str = "/usr/lib/jvm/default-java/bin/java";
 /// The JVM otherwise trusts its own classes, patched or not.
 const VERIFY: &str = "-Xverify:all";
 
@@ -62,22 +65,4 @@ fn check_all(java: &str, more: &[(&str, u16)]) {
 #[test]
 fn tls_is_read_and_calls_are_linked_across_threads_as_root() {
     check_all(JAVA, &[]);
-}
-
-#[test]
-fn virtual_threads_are_followed_as_root() {
-    let java =
-        std::env::var("METAFLOW_TEST_JAVA").expect("METAFLOW_TEST_JAVA is a java of version 21 or later");
-    let cases = ["virtual", "virtual_tls", "client_virtual", "future_virtual"];
-    check_all(&java, &cases.map(|case| (case, TOMCAT_VIRTUAL)));
-}
-
-#[test]
-fn a_jvm_that_cannot_load_the_agent_goes_on_as_root() {
-    let mut shop = start(JAVA, &["noexec"]);
-    let mut watch = self::watch(&shop);
-    watch.until(|_| shop.log().contains("UnsatisfiedLinkError") && shop.agent_files().is_empty());
-    shop.check(&mut watch, "blocking", TOMCAT);
-    shop.load(&mut watch, "async_tls", TOMCAT_TLS, 2);
-    watch.until(|watch| watch.unprobeable.contains(&shop.pid));
 }

@@ -1,5 +1,8 @@
 //! Connections with more requests than the row budget allows: a sample is reported, and all are counted.
 
+#[path = "sampled/slow.rs"]
+mod slow;
+
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -345,21 +348,6 @@ fn connect(from: &str, listener: &TcpListener) {
     client.connect(&address.into()).unwrap();
     listener.accept().unwrap().0.write_all(&[b'x'; 1_000]).unwrap();
     assert_eq!(TcpStream::from(client).read_to_end(&mut Vec::new()).unwrap(), 1_000);
-}
-
-#[test]
-fn packets_of_busy_servers_within_the_host_are_counted_in_the_kernel_as_root() {
-    if !rerun::in_network_namespace() {
-        return;
-    }
-    for address in LOCAL_ADDRESSES {
-        let added = Command::new("ip").args(["address", "replace", address, "dev", "lo"]).status().unwrap();
-        assert!(added.success(), "{address}");
-    }
-    // These packets are filtered either by the eBPF program on loopback or by the packet socket's filter.
-    for (program, ebpf) in [(HTTP_PROGRAM, true), (REDIS_PROGRAM, false)] {
-        check_packets(program, ebpf);
-    }
 }
 
 fn check_packets(script: &str, ebpf: bool) {

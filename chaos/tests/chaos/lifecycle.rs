@@ -2,6 +2,8 @@
 //! is drained by command, one is killed, and one is stopped with SIGTERM. After each step every agent must be
 //! served, and at the end every batch must be stored exactly once.
 
+mod budgets;
+
 use std::{path::Path, process::Output, time::Duration};
 
 use anyhow::{Result, ensure};
@@ -103,6 +105,21 @@ fn node(dir: &Path, index: usize, gossip: &[u16], store: &StoreServer) -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_forms_grows_is_drained_and_loses_nodes_while_its_agents_are_served() -> Result<()> {
+    run_lifecycle().await.map(drop)
+}
+
+/// How long the cluster took for each change.
+#[derive(Debug)]
+struct Times {
+    /// From the start of the last node.
+    formed: Duration,
+    drained: Duration,
+    death_noticed: Duration,
+    /// From a node's death until others served its agents.
+    agents_served: Duration,
+}
+
+async fn run_lifecycle() -> Result<Times> {
     let dir = tempfile::tempdir()?;
     let mut store = StoreServer::configure(&dir.path().join("server"))?;
     store.start().await?;
@@ -111,7 +128,7 @@ async fn a_cluster_forms_grows_is_drained_and_loses_nodes_while_its_agents_are_s
     for index in 0..gossip.len() {
         cluster.nodes.push(node(dir.path(), index, &gossip, &store)?);
     }
-    form(&mut cluster).await?;
+    let formed = form(&mut cluster).await?;
     let server = cluster.nodes[0].grpc_address();
     for number in 0..AGENTS {
         let config = sender::Config::new(vec![server.clone()]);
@@ -122,8 +139,8 @@ async fn a_cluster_forms_grows_is_drained_and_loses_nodes_while_its_agents_are_s
     cluster.expect_eventually(0, "member reachability", 0, " ms").await?;
     cluster.expect_eventually(1, "--member 3 status -o json", 0, "\"node_id\": 3").await?;
     join(&mut cluster).await?;
-    drain(&mut cluster).await?;
-    kill_node(&mut cluster).await?;
+    let drained = drain(&mut cluster).await?;
+    let (death_noticed, agents_served) = kill_node(&mut cluster).await?;
     stop_with_sigterm(&mut cluster).await?;
 
     wait_for("every batch to be committed", TEST_TIMEOUT, async || {
@@ -138,11 +155,12 @@ async fn a_cluster_forms_grows_is_drained_and_loses_nodes_while_its_agents_are_s
         let whole = stored.values().all(|rows| *rows == u64::from(ROWS));
         ensure!(stored.len() == agent.batches as usize && whole, "{name}: {stored:?}");
     }
-    cluster.nodes[0].terminate().await
+    cluster.nodes[0].terminate().await?;
+    Ok(Times { formed, drained, death_noticed, agents_served })
 }
 
 /// Three nodes see each other soon after the last of them has started.
-async fn form(cluster: &mut Cluster) -> Result<()> {
+async fn form(cluster: &mut Cluster) -> Result<Duration> {
     for node in &mut cluster.nodes[..3] {
         node.spawn()?;
     }
@@ -153,9 +171,7 @@ async fn form(cluster: &mut Cluster) -> Result<()> {
     for node_id in 1..=3 {
         formed += cluster.wait_for_state(&[0, 1, 2], node_id, &["ready"]).await?;
     }
-    eprintln!("the cluster had formed {formed:?} after its last node was ready");
-    ensure!(formed < Duration::from_secs(4), "formed in {formed:?}");
-    Ok(())
+    Ok(formed)
 }
 
 /// A fourth node joins and gets its share of the agents, which `status` shows.
@@ -181,7 +197,7 @@ async fn join(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// The second node is drained by a command sent to the first, and exits.
-async fn drain(cluster: &mut Cluster) -> Result<()> {
+async fn drain(cluster: &mut Cluster) -> Result<Duration> {
     // It owns nothing in the moment in which another node has become eligible and it has not.
     cluster.expect_eventually(0, "member drain n2 --dry-run", 0, "PARTITIONS").await?;
     ensure!(cluster.state(0, 2).await? == "ready", "a dry run drains nothing");
@@ -189,30 +205,27 @@ async fn drain(cluster: &mut Cluster) -> Result<()> {
     let draining = cluster.expect(0, "member drain n2 --wait --timeout 50s", 0, "agents will move");
     let ended = cluster.wait_for_state(&[0], 2, &["drained", "left"]);
     let ((), emptied) = tokio::try_join!(draining, ended)?;
-    eprintln!("a node was empty {emptied:?} after the command");
-    ensure!(emptied < Duration::from_secs(30), "drained in {emptied:?}");
     cluster.nodes[1].ended().await?;
     cluster.wait_until_served_by(&[0, 2, 3]).await?;
     cluster.wait_for_state(&[0, 2, 3], 2, &["left"]).await?;
-    cluster.expect_eventually(0, "status", 0, "3 of").await
+    cluster.expect_eventually(0, "status", 0, "3 of").await?;
+    Ok(emptied)
 }
 
 /// The third node is killed. The others detect this and take over its agents.
-async fn kill_node(cluster: &mut Cluster) -> Result<()> {
+async fn kill_node(cluster: &mut Cluster) -> Result<(Duration, Duration)> {
     cluster.append()?;
     cluster.nodes[2].kill().await?;
     let noticed = cluster.wait_for_state(&[0, 3], 3, &["dead"]).await?;
     let served = noticed + cluster.wait_until_served_by(&[0, 3]).await?;
-    eprintln!("a death was noticed by all in {noticed:?}, its agents were served elsewhere after {served:?}");
-    ensure!(noticed < Duration::from_secs(4), "noticed in {noticed:?}");
-    ensure!(served < Duration::from_secs(12), "served in {served:?}");
     cluster.expect_eventually(0, "status", 3, "is dead").await?;
     cluster.expect(0, "member drain n1", 4, "--force").await?;
     cluster.expect(0, "member remove n4", 4, "not dead").await?;
     cluster.expect(0, "member show n9", 1, "the nodes are n1").await?;
     cluster.expect(3, "member remove n3", 0, "n3 is removed from the member list of").await?;
     cluster.wait_for_state(&[0, 3], 3, &["unknown"]).await?;
-    cluster.expect_eventually(0, "status", 0, "2 of").await
+    cluster.expect_eventually(0, "status", 0, "2 of").await?;
+    Ok((noticed, served))
 }
 
 /// SIGTERM drains a node just like the command: the fourth node's agents move to the first while the fourth

@@ -1,5 +1,7 @@
 //! Overlapping faults on every kind of link while a node crashes, in plaintext and with mutual TLS.
 
+mod slow;
+
 use anyhow::{Context as _, Result};
 use metaflow_chaos::{
     plan::{Fault, Plan, Size, Step, plan},
@@ -26,9 +28,4 @@ fn check(mutual_tls: bool) -> Result<()> {
 #[test]
 fn no_loss_or_duplicates_when_links_fail_and_nodes_crash_as_root() -> Result<()> {
     check(false)
-}
-
-#[test]
-fn no_loss_or_duplicates_with_mutual_tls_as_root() -> Result<()> {
-    check(true)
 }

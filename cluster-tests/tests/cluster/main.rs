@@ -2,21 +2,19 @@
 //! node is slow.
 
 mod agents;
-mod alerts;
 mod brief_sockets;
+mod budgets;
 mod corpus;
 mod counting;
 mod encrypted;
 mod fleet;
 mod follow;
-mod freshness;
 mod host_data;
-mod hosts;
 mod joining;
-mod names;
 mod outages;
 mod releases;
 mod simulation;
+mod slow;
 mod store_encrypted;
 mod trace_quality;
 mod traces;

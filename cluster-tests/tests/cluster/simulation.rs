@@ -1,6 +1,8 @@
 //! Runs the simulation with many seeds and with every seed that has ever failed, and checks that it detects
 //! deliberately introduced bugs.
 
+mod slow;
+
 use std::sync::{
     Mutex,
     atomic::{AtomicU64, Ordering},
@@ -79,25 +81,4 @@ fn the_same_seed_is_the_same_run() {
         assert_eq!(one, other, "seed {seed}");
         assert!(one.batches > 20 && one.steps > 1_000, "{one:?}");
     }
-}
-
-#[test]
-fn every_mutation_is_detected() {
-    #[track_caller]
-    fn check(mutation: Mutation, invariants: &[&str]) {
-        let found = failures(0..500, Options { mutation: Some(mutation), ..Options::default() });
-        let Some(failure) = found.first() else { panic!("{mutation:?} is not noticed") };
-        assert!(
-            invariants.iter().any(|invariant| failure.what.starts_with(invariant)),
-            "{mutation:?}: {}",
-            failure.what
-        );
-    }
-    check(Mutation::NoDeduplication, &["I6"]);
-    check(Mutation::AckBeforeSync, &["I5"]);
-    check(Mutation::NoIdClaims, &["I1"]);
-    check(Mutation::NoFence, &["I6"]);
-    check(Mutation::FirstIdStays, &["I2"]);
-    check(Mutation::RowsBeforeTagValues, &["I3"]);
-    check(Mutation::NoInvalidation, &["I12"]);
 }

@@ -2,6 +2,8 @@
 //! machine's kernel, so the tests need root and BPF, and their names contain `as_root`. `./dev bench traces`
 //! does the same with more traces at higher rates.
 
+mod slow;
+
 use anyhow::{Result, ensure};
 use metaflow_cluster_tests::trace_quality::{Case, Load};
 
@@ -30,11 +32,6 @@ fn traces_inside_tls_through_a_proxy_to_threads_as_root() -> Result<()> {
 #[test]
 fn traces_of_goroutines_as_root() -> Result<()> {
     check_targets("Go (goroutines), PostgreSQL")
-}
-
-#[test]
-fn traces_of_goroutines_inside_tls_as_root() -> Result<()> {
-    check_targets("TLS: Go (goroutines), PostgreSQL")
 }
 
 #[test]

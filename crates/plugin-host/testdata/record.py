@@ -1,4 +1,4 @@
-#!/usr/bin/env python3
+#!/usr/bin/python3
 """Records NAME.pcap and NAME.ledger with real libraries, as for the built-in protocols: record.py NAME...
 
 Run as root, with tcpdump and these installed:

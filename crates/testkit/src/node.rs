@@ -21,6 +21,8 @@ use crate::{
 /// Includes starting the embedded engine and replaying the WAL.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The job computes a minute at most this long after any second of it.
+const MINUTE_CLOSED_SECONDS: u32 = 72;
 
 /// A node process with its own directory.
 pub struct Node {
@@ -124,6 +126,7 @@ impl Node {
             .command(program)
             .args(["node", "--config"])
             .arg(self.config_file())
+            .env("METAFLOW_TEST_CLOCKS", &self.dir)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -131,6 +134,16 @@ impl Node {
             .spawn()?;
         self.child = Some(child);
         Ok(())
+    }
+
+    /// Advances the clock of the rollup job, so that its next round computes the minutes that are still open.
+    pub fn close_minutes(&self) -> Result<()> {
+        Ok(std::fs::write(self.dir.join("rollups"), MINUTE_CLOSED_SECONDS.to_string())?)
+    }
+
+    /// Advances the node's uptime, so that the detector and the built-in rules start.
+    pub fn end_warm_up(&self) -> Result<()> {
+        Ok(std::fs::write(self.dir.join("uptime"), "3600")?)
     }
 
     /// Waits until a spawned node is ready.
@@ -213,18 +226,9 @@ impl Node {
 
     /// Peak resident memory of the node's process, in bytes.
     pub fn peak_bytes(&self) -> Result<u64> {
-        self.status_bytes("VmHWM:")
-    }
-
-    /// The resident part of the program and its libraries, in bytes.
-    pub fn code_bytes(&self) -> Result<u64> {
-        self.status_bytes("RssFile:")
-    }
-
-    fn status_bytes(&self, key: &str) -> Result<u64> {
         let pid = self.pid().context("the node is not running")?.as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find(|line| line.starts_with(key)).context(format!("no {key}"))?;
+        let line = status.lines().find(|line| line.starts_with("VmHWM:")).context("no VmHWM")?;
         let kib: u64 = line.split_whitespace().nth(1).context("missing value")?.parse()?;
         Ok(kib * 1024)
     }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// Generous, because tests share the machine. Only failing tests wait this long.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
-const INTERVAL_MAX: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(3);
 /// The fixed interval of [`time_until`], and the longest that one of its checks normally takes.
 const RESOLUTION: Duration = Duration::from_millis(50);
 
@@ -27,7 +27,7 @@ pub async fn wait_for<T, E: Display>(
             Err(_) => {}
         }
         // Many checks run a query, and would otherwise take a core from the processes that they wait for.
-        let interval = (started.elapsed() / 20).max(attempted.elapsed() * 4);
+        let interval = (started.elapsed() / 6).max(attempted.elapsed() * 4);
         sleep(interval.clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
     }
 }

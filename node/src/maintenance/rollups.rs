@@ -8,6 +8,7 @@ use metaflow_actors::store::{Error, RollupJob, RollupRound, TURN_SECONDS};
 use tokio::time::{Instant, sleep};
 
 use super::{Maintenance, Step};
+use crate::clock;
 
 /// The least time between two searches for late rows.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_secs(5);
@@ -46,7 +47,8 @@ impl Maintenance {
 
     /// Returns the time until the next round.
     async fn round(&self, job: &mut Job, owns: &impl Fn(u32) -> bool) -> Result<Duration, Error> {
-        let (until, seconds) = RollupJob::closed_until(self.store.seconds().await?);
+        let now = self.store.seconds().await? + clock::lead_seconds("rollups");
+        let (until, seconds) = RollupJob::closed_until(now);
         let started = Instant::now();
         let rest_of_minute = || Duration::from_secs(seconds.into()).saturating_sub(started.elapsed());
         let is_behind = job.reached + TAKEOVER_SECONDS < until

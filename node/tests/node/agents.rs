@@ -1,6 +1,8 @@
 //! The agent gRPC API: rows are accepted, acknowledged and queryable by name through SQL. Invalid batches are
 //! rejected with a reason.
 
+mod budgets;
+
 use metaflow_wire::{
     BATCH_BYTES_MAX, Batch, Heartbeat, Hello, IngestAck, PROTOCOL_VERSION, PROTOCOL_VERSION_OLDEST,
     SyncRequest, UNKNOWN_AGENT, Welcome, seq, sync_request, sync_response,
@@ -235,32 +237,6 @@ async fn agent_can_only_send_and_confirm_its_own_batches() {
     handshake(&mut client, hello("machine-2")).await.unwrap();
     let refused = handshake(&mut client, hello("machine-1")).await.unwrap_err();
     assert!(refused.message().contains("its own connection"), "{refused}");
-    node.terminate().await;
-}
-
-/// Every batch is rejected, but only after it has been read in full.
-#[tokio::test(flavor = "multi_thread")]
-async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memory_budget() {
-    const AGENTS: usize = 60;
-    let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_with(dir.path(), "[memory]\nbudget = \"192MiB\"\n").await;
-    let largest = Batch {
-        payload: vec![7; BATCH_BYTES_MAX].into(),
-        uncompressed_bytes: 1,
-        ..requests(0, seq(1, 1), 1, now())
-    };
-    let mut streams = Vec::new();
-    for agent in 0..AGENTS {
-        let (agent_id, sender, acks) = node.ingest(&format!("machine-{agent}")).await;
-        streams.push((Batch { agent_id, ..largest.clone() }, (sender, acks)));
-    }
-    let sending = streams.into_iter().map(async |(batch, (sender, mut acks))| {
-        sender.send(batch).await.unwrap();
-        acks_until(&mut acks, |ack| !ack.rejected.is_empty()).await;
-    });
-    futures::future::join_all(sending).await;
-    let peak = node.process.peak_bytes().unwrap();
-    assert!(peak < 192 << 20, "peak memory: {peak} bytes");
     node.terminate().await;
 }
 

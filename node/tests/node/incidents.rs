@@ -16,7 +16,7 @@ use crate::test_node::Node;
 /// The seconds of requests, and the last ones of them, which have the faults.
 const SECONDS: u64 = 720;
 const FAULT_SECONDS: u64 = 330;
-/// The detector starts a minute after its node, and confirms an incident in its third round.
+/// The detector confirms an incident in its third round.
 const DETECTOR_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// One request through `CHAIN-front`, `CHAIN-mid` and `CHAIN-leaf`.
@@ -151,6 +151,8 @@ async fn faults_in_spans_become_incidents_with_one_notification_each() {
         "tail-leaf: unknown",
     ];
     send_metrics(&node, start - 1_170..start, start).await;
+    node.process.wait_for_empty_wal(DETECTOR_TIMEOUT).await.unwrap();
+    node.process.end_warm_up().unwrap();
     wait_for("a notification for each cause and for the objective", DETECTOR_TIMEOUT, async || {
         let end = now();
         if end >= sent + 10 {

@@ -7,7 +7,6 @@
 mod access;
 mod agents;
 mod alerts;
-mod backlog;
 mod backup;
 mod clickhouse;
 mod damage;
@@ -39,6 +38,7 @@ mod resent;
 mod retention;
 mod secure;
 mod services;
+mod slow;
 mod sources;
 mod span_graph;
 mod spans;

@@ -1,5 +1,7 @@
 //! The endpoints and commands that are built on selections: top and traces, and how fresh their counts are.
 
+mod slow;
+
 use std::time::Duration;
 
 use metaflow_schema::{rows::BUFFER_SECONDS, tables::APPLICATION_MAP_1S};
@@ -117,22 +119,6 @@ async fn counts_are_provisional_until_the_rollups_have_the_late_rows() {
     for (range, expected) in [([10, 50], 10), ([0, 10], 0)] {
         assert_eq!(node.sql("", &sum("application", range)).await.rows(), [[expected]], "{range:?}");
     }
-}
-
-#[tokio::test]
-async fn top_reads_minutes_once_the_seconds_have_expired() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(dir.path()).await;
-    let minute = now() / 60 * 60 - 2 * 86_400 - 7_200;
-    send_spans_at(&node, minute + 20, 10, &[("service.name", "api")]).await;
-    eventually("the requests of that minute", async || {
-        let body = node.page(&format!("/v1/top?seconds=40&until={}", minute + 29)).await.body;
-        let is_rounded = body["warning"].as_str().is_some_and(|it| it.contains("rounded"));
-        let service = &body["services"][0];
-        let is_complete = service["requests"] == 10 && service["p95_us"].is_number();
-        if is_rounded && is_complete { Ok(()) } else { Err(body) }
-    })
-    .await;
 }
 
 /// An embedded engine gets a steady trickle of rows only once a minute, unless somebody reads them.

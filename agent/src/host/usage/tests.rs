@@ -1,5 +1,7 @@
 //! Tests of restarts, OOM kills, cardinality and both cgroup versions.
 
+mod budgets;
+
 use std::sync::Arc;
 
 use metaflow_wire::Container;
@@ -144,23 +146,4 @@ fn the_delays_of_threads_that_have_exited_still_count() {
     delays.add(vec![(1, [5.0, 1.0]), (2, [9.0, 0.0])]);
     delays.add(vec![(1, [6.0, 1.0]), (3, [0.5, 0.0])]);
     assert_eq!(delays.total, [15.5, 1.0]);
-}
-
-#[test]
-fn five_hundred_processes_take_less_than_three_thousandths_of_a_cpu() {
-    let mut children: Vec<_> =
-        (0..500).map(|_| std::process::Command::new("sleep").arg("60").spawn().unwrap()).collect();
-    let mut scan = scan(&[]);
-    scan.processes
-        .extend(children.iter().filter_map(|it| Some((it.id(), crate::host::inventory::process(it.id())?))));
-    let mut usage = Usage::default();
-    (0..=AGE_SCANS_MIN).for_each(|_| usage.observe(&scan, &[]));
-    // The first sample reads the threads of all processes.
-    let cpu = || crate::runtime::limiter::cpu_time(std::process::id()).unwrap();
-    let before = cpu();
-    let batch = sample(&mut usage, 0);
-    let used = cpu() - before;
-    children.iter_mut().for_each(|child| drop(child.kill().and_then(|()| child.wait())));
-    assert_eq!(values(&batch, "process_count").iter().sum::<f64>(), 500.0);
-    assert!(used.as_secs_f64() < 0.003 * 30.0, "{used:?} per sample");
 }

@@ -68,7 +68,9 @@ rm /tmp/resolv.conf
 openssl pkcs12 -export -in server.crt -inkey server.key -out server.p12 -passout pass:secret
 """
 if os.path.exists("Shop.java"):
-    setup += f"javac -J-XX:TieredStopAtLevel=1 -proc:none -nowarn -XDsuppressNotes -cp {CLASS_PATH} Shop.java"
+    # Debian's compiler is the oldest, so every runtime loads its classes.
+    setup += "/usr/lib/jvm/default-java/bin/javac -J-XX:TieredStopAtLevel=1 -proc:none -nowarn "
+    setup += f"-XDsuppressNotes -cp {CLASS_PATH} Shop.java"
     options = ["-XX:TieredStopAtLevel=1", *options, "-cp", CLASS_PATH, "Shop"]
 os.environ["NODE_EXTRA_CA_CERTS"] = "server.crt"
 subprocess.run(["sh", "-ec", setup], check=True)

@@ -26,7 +26,7 @@ impl Chain {
     pub fn go(&mut self, port: u16, database: u16) -> Result<()> {
         let binary = self.dir.join("shop");
         // Use the distribution's Go libraries.
-        let output = Command::new("go")
+        let output = Command::new("/usr/bin/go")
             .arg("build")
             .arg("-o")
             .arg(&binary)

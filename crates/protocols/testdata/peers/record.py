@@ -1,4 +1,4 @@
-#!/usr/bin/env python3
+#!/usr/bin/python3
 """Records NAME.pcap on loopback, and what the client itself counted in NAME.ledger: record.py NAME...
 
 Run as root, with these installed:

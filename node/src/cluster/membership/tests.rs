@@ -1,5 +1,7 @@
 //! Tests with real gossip over loopback UDP, including hostile datagrams.
 
+mod budgets;
+
 use std::{
     path::Path,
     sync::atomic::AtomicU32,
@@ -129,11 +131,15 @@ fn identity(member: &Membership) -> Identity {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_forms_grows_and_detects_a_failure() {
+    form_grow_and_fail().await;
+}
+
+/// Returns how long three nodes took to form a cluster, and to notice a death.
+async fn form_grow_and_fail() -> [Duration; 2] {
     let directory = tempfile::tempdir().unwrap();
     let clock = Clock::start();
     let mut members = cluster(&directory, 3).await;
-    eprintln!("three nodes formed in {:?}", clock.elapsed());
-    assert!(clock.elapsed() < Duration::from_secs(3));
+    let formed = clock.elapsed();
 
     let fourth = join(&directory, 4, &members).await;
     members.push(fourth);
@@ -147,9 +153,8 @@ async fn cluster_forms_grows_and_detects_a_failure() {
     let clock = Clock::start();
     drop(members.pop());
     everyone(&members, |view| state(view, 4) == Some(MemberState::Dead)).await;
-    eprintln!("a death was noticed by all in {:?}", clock.elapsed());
-    assert!(clock.elapsed() < Duration::from_secs(3));
     assert!(members.iter().all(|member| member.view().borrow().live().count() == 3));
+    [formed, clock.elapsed()]
 }
 
 /// Simulates a suspended machine or a CPU-starved process.

@@ -1,6 +1,8 @@
 //! The embedded engine is paused for a minute under load. The node must keep accepting batches into its WAL
 //! and stay within its memory budget, and must store everything afterward.
 
+mod budgets;
+
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -13,9 +15,6 @@ use tokio::time::Instant;
 const PAUSE_DURATION: Duration = Duration::from_secs(60);
 /// Memory budget of the whole process, over its entire lifetime.
 const BUDGET: u64 = 192 << 20;
-/// A release build's code takes less than this: all its memory on a quiet host is little more
-/// (bench/idle.txt). That of a debug build takes half the budget.
-const CODE_BYTES_MAX: u64 = 53 << 20;
 const BATCHES: u32 = 1_200;
 const ROWS_PER_BATCH: u32 = 2_000;
 /// One agent may only use a share of the memory, so it takes several to fill it.
@@ -34,7 +33,12 @@ async fn send(index: u32, url: String) -> Result<LedgerAgent> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_minute_engine_pause_loses_no_row_and_stays_within_memory_budget() -> Result<()> {
+async fn one_minute_engine_pause_loses_no_row() -> Result<()> {
+    pause_engine().await.map(drop)
+}
+
+/// Returns the node's peak memory.
+async fn pause_engine() -> Result<u64> {
     let dir = tempfile::tempdir()?;
     let mut node =
         Node::start_with(dir.path(), &format!("[memory]\nbudget = \"{}MiB\"", BUDGET >> 20)).await?;
@@ -61,7 +65,6 @@ async fn one_minute_engine_pause_loses_no_row_and_stays_within_memory_budget() -
     }
     let credit = node.metric("metaflow_ingest_credit_bytes").await?;
     let on_disk = node.metric("metaflow_wal_batches_on_disk").await?;
-    let excess_code = node.code_bytes()?.saturating_sub(CODE_BYTES_MAX);
     node.signal_engine(Signal::CONT)?;
     ensure!(
         logged + committed == f64::from(BATCHES) && credit > 0.0,
@@ -79,8 +82,6 @@ async fn one_minute_engine_pause_loses_no_row_and_stays_within_memory_budget() -
         check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))?;
     }
     // The kernel tracks the peak, so this covers the pause, the catch-up and the query.
-    let peak = node.peak_bytes()? - excess_code;
-    eprintln!("peak: {} MiB of {} MiB", peak >> 20, BUDGET >> 20);
-    ensure!(peak <= BUDGET, "the process took {peak} bytes with a budget of {BUDGET}");
-    node.terminate().await
+    let peak = node.peak_bytes()?;
+    node.terminate().await.map(|()| peak)
 }

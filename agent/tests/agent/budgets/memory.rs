@@ -12,9 +12,6 @@ use metaflow_testkit::{free_port, holds_within, tail};
 /// Limit for the whole process, with packet capture and eBPF: ring buffers shared with the kernel (32 MiB by
 /// its accounting), code, symbols, and rows in flight.
 const BOUND_MB: f64 = 100.0;
-/// What the executable's own pages count for in an unoptimized build, where they take over twice as much as
-/// in a release. That leaves 75 MB for the rest. A release build has 15 MB of them resident under this load.
-const CODE_ALLOWANCE_MB: f64 = 25.0;
 /// Agents from other tests on this machine have to exit first.
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// Total number of requests, and the pipeline depth.
@@ -73,26 +70,7 @@ fn agent(dir: &Path) -> Program {
 fn peak_mb(pid: u32) -> f64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    megabytes(line)
-}
-
-/// Resident memory that maps the agent's executable.
-fn code_mb(pid: u32) -> f64 {
-    let executable = fs::read_link(format!("/proc/{pid}/exe")).unwrap();
-    let (mut is_code, mut total) = (false, 0.0);
-    for line in fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap().lines() {
-        match line.split_once(' ').unwrap() {
-            ("Rss:", size) if is_code => total += megabytes(size),
-            (field, _) if field.ends_with(':') => {}
-            (_addresses, mapping) => is_code = mapping.ends_with(executable.to_str().unwrap()),
-        }
-    }
-    total
-}
-
-/// Parses a size such as `  2048 kB`.
-fn megabytes(size: &str) -> f64 {
-    size.split_whitespace().next().unwrap().parse::<f64>().unwrap() * 1_024.0 / 1e6
+    line.split_whitespace().next().unwrap().parse::<f64>().unwrap() * 1_024.0 / 1e6
 }
 
 /// Number of requests in the agent's status file.
@@ -118,10 +96,7 @@ fn pipelined_overload_uses_bounded_memory_as_root() {
         .unwrap();
     assert!(client.status.success(), "{client:?}");
     assert!(holds_within(TEST_TIMEOUT, || sessions(dir.path()) > 10_000));
-    let mut peak = peak_mb(agent.0.id());
-    if cfg!(debug_assertions) {
-        peak += CODE_ALLOWANCE_MB - code_mb(agent.0.id());
-    }
+    let peak = peak_mb(agent.0.id());
     eprintln!("{peak:.1} MB");
     let status = fs::read_to_string(dir.path().join("data/status.json")).unwrap();
     assert!(peak < BOUND_MB, "{peak} MB\n{status}");

@@ -1,9 +1,9 @@
 //! Measures a node's memory per connected agent that only sends a few bytes occasionally, as most agents do
 //! most of the time.
 //!
-//! This is a separate test binary because it installs a counting allocator. The node runs in-process, with
-//! agents that hold no memory themselves. Only requested bytes are counted, so neither machine load nor
-//! allocator overhead matters.
+//! Like the `budgets` modules, it runs in `./dev bench budgets`. It is a separate test binary because it
+//! installs a counting allocator. The node runs in-process, with agents that hold no memory themselves. Only
+//! requested bytes are counted, so neither machine load nor allocator overhead matters.
 
 use std::{
     io::{Read as _, Write as _},
@@ -100,18 +100,15 @@ impl Agent {
     }
 }
 
-/// Connects agents until there are `count`, has each send heartbeats, and returns the memory in use: the
-/// least after any round of them, because the node's jobs hold some while they run.
+/// Connects agents until there are `count`, has each send heartbeats, and returns the memory in use.
 fn connect(agents: &mut Vec<Agent>, node: SocketAddr, count: usize) -> Result<usize> {
     for number in agents.len()..count {
         agents.push(Agent::connect(node, number)?);
     }
-    let mut least = usize::MAX;
     for _ in 0..HEARTBEATS {
         agents.iter_mut().try_for_each(Agent::beat)?;
-        least = least.min(MEMORY.current_usage());
     }
-    Ok(least)
+    Ok(MEMORY.current_usage())
 }
 
 /// A runtime with one worker thread, in addition to the calling thread.

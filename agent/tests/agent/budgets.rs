@@ -1,0 +1,4 @@
+//! Bounds on CPU, memory or time, which `./dev bench budgets` checks on a release build.
+
+mod ceilings;
+mod memory;

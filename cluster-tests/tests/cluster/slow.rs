@@ -1,0 +1,5 @@
+//! The cases that only `./dev test all` runs.
+
+mod alerts;
+mod hosts;
+mod names;

@@ -1,0 +1,3 @@
+//! The cases that only `./dev test all` runs.
+
+mod backlog;
