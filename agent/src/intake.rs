@@ -6,7 +6,6 @@
 mod listen;
 mod logs;
 mod receivers;
-mod redaction;
 mod senders;
 mod sink;
 

@@ -40,7 +40,7 @@ pub use join::Join;
 pub(crate) use login::is_protected;
 pub use login::{Oidc, Roles};
 pub use memory::Memory;
-pub use metaflow_agent_config::Size;
+pub use metaflow_agent_config::{Redaction, Size};
 pub use proxy::ProxyLogin;
 pub use retention::Retention;
 pub use tls::Tls;
@@ -77,6 +77,7 @@ pub struct Config {
     pub memory: Memory,
     pub ingest: Ingest,
     pub receivers: Receivers,
+    pub redaction: Redaction,
     pub retention: Retention,
     pub sinks: Sinks,
     /// By name.
@@ -299,6 +300,7 @@ impl Default for Config {
             memory: Memory::default(),
             ingest: Ingest::default(),
             receivers: Receivers::default(),
+            redaction: Redaction::default(),
             retention: Retention::default(),
             sinks: Sinks::default(),
             exporters: BTreeMap::new(),
@@ -434,6 +436,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         memory,
         ingest,
         receivers,
+        redaction,
         retention: _,
         sinks,
         exporters,
@@ -461,6 +464,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         |url: &str| url.parse::<reqwest::Url>().is_ok_and(|url| url.scheme().starts_with("http"));
     ensure!(http.public_url.as_deref().is_none_or(is_web_url), "http.public_url must be an http(s):// URL");
     check_origins(&receivers.allowed_origins)?;
+    redaction.check()?;
     proxy_login.check(http.tokens_file.is_some())?;
     login::check(config)?;
     cluster.check()?;

@@ -8,12 +8,11 @@ use std::{
     },
 };
 
-use metaflow_intake::{Arrival, Converted, Intake, Output, SenderProcess};
+use metaflow_intake::{Arrival, Converted, Intake, Output, Policy, SenderProcess};
 use metaflow_intake_formats::{Batch, Counts, Protocol, Rejected};
 use metaflow_intake_server::Refusal;
 use metaflow_quota::Principal;
 
-use super::redaction::redact;
 use crate::clock;
 use crate::delivery::{sender::SharedSpool, spool::generation_at};
 use crate::host::inventory::{Identity, machine_id};
@@ -75,19 +74,14 @@ impl Sink {
     }
 
     /// Returns what is durable now, and what was left out.
-    pub(super) fn store(
-        &self,
-        mut batch: Batch,
-        from: Provenance<'_>,
-    ) -> Result<(Counts, Rejected), Refusal> {
+    pub(super) fn store(&self, batch: Batch, from: Provenance<'_>) -> Result<(Counts, Rejected), Refusal> {
         let (config, now) = (Arc::clone(&self.settings.borrow()), clock::now());
-        if batch.groups.iter().any(|group| !group.logs.is_empty() || !group.spans.is_empty()) {
-            redact(&config.parser(), &mut batch);
-        }
+        let key = self.spool.lock().key().to_vec();
+        let policy = Policy { redaction: &config.redaction, key: &key };
         let arrival =
             Arrival { protocol: from.protocol, sender: from.address, now_ns: now.cast_signed() * 1_000 };
         let Converted { outputs, accepted, rejected } =
-            self.intake.convert_from(batch, arrival, &Principal::named(from.name), from.process)?;
+            self.intake.convert_from(batch, arrival, &Principal::named(from.name), from.process, policy)?;
         let (batches, receipts): (Vec<_>, Vec<_>) =
             outputs.into_iter().map(|Output { batch, receipt }| (batch, receipt)).unzip();
         let batches = batches.into_iter().inspect(|batch| self.metrics.add_batch(batch));

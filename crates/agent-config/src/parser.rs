@@ -2,24 +2,6 @@
 
 use crate::{Patterns, Redaction, Requests};
 
-/// Substrings that mark a header name as sensitive.
-const SECRET_SUBSTRINGS: [&str; 14] = [
-    "api-key",
-    "api_key",
-    "apikey",
-    "authorization",
-    "cookie",
-    "credential",
-    "jwt",
-    "passphrase",
-    "passw",
-    "pwd",
-    "secret",
-    "session",
-    "signature",
-    "token",
-];
-
 /// The parsers' part of [`Redaction`] and [`Requests`], which describe the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParserConfig {
@@ -56,11 +38,6 @@ impl ParserConfig {
         }
     }
 
-    /// Whether the value of a query parameter is kept.
-    pub fn is_allowed_parameter(&self, name: &[u8]) -> bool {
-        self.query_allowlist.iter().any(|allowed| allowed.as_bytes().eq_ignore_ascii_case(name))
-    }
-
     /// Whether any custom headers are configured.
     pub fn has_custom_headers(&self) -> bool {
         !self.trace_headers.is_empty()
@@ -80,10 +57,4 @@ impl ParserConfig {
         };
         self.expected_nxdomain_suffixes.iter().any(ends_with)
     }
-}
-
-/// Whether the name of a header or field suggests a credential. This only backs up the allowlists.
-pub fn is_credential_name(name: &[u8]) -> bool {
-    let contains = |part: &[u8]| name.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part));
-    SECRET_SUBSTRINGS.iter().any(|part| contains(part.as_bytes()))
 }

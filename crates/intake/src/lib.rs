@@ -1,4 +1,5 @@
-//! Converts decoded third-party telemetry to wire batches, and applies the limits that span requests.
+//! Redacts decoded third-party telemetry, converts it to wire batches, and applies the limits that span
+//! requests.
 //!
 //! A producer calls [`Intake::convert`], makes each [`Output`] durable, and then passes its [`Receipt`] to
 //! [`Intake::confirm`]. Nothing counts as stored before that, so a sender can always retry.
@@ -14,6 +15,7 @@ mod instances;
 mod logs;
 mod metrics;
 mod recent;
+mod redaction;
 mod series;
 mod source;
 mod span_metrics;
@@ -22,19 +24,22 @@ mod spans;
 mod tests;
 
 use std::{
+    hash::{BuildHasher as _, RandomState},
     net::IpAddr,
     ops::RangeInclusive,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
 };
 
 use metaflow_intake_formats::{Batch, Counts, Error, Labels, Protocol, Reason, Rejected};
 use metaflow_quota::Principal;
+use metaflow_redact::Redaction;
 use metaflow_schema::{
     Table,
     retention::Retention,
     tables::{LOGS, SERIES},
 };
 
+pub use redaction::Policy;
 pub use series::SenderUsage;
 pub use source::SenderProcess;
 
@@ -109,6 +114,8 @@ struct Conversion<'a> {
     arrival: Arrival,
     principal: &'a Principal,
     process: Option<&'a SenderProcess>,
+    /// A hash of what redaction has removed.
+    removed: u64,
     result: Converted,
 }
 
@@ -124,23 +131,30 @@ impl Intake {
         Self { retention, ..self }
     }
 
-    /// Converts one request. This is CPU-bound.
+    /// Converts one request with the default policy, and a key that lasts as long as the process. This is
+    /// CPU-bound.
     pub fn convert(&self, batch: Batch, arrival: Arrival) -> Result<Converted, Error> {
-        self.convert_from(batch, arrival, &Principal::address(arrival.sender), None)
+        static DEFAULT: LazyLock<(Redaction, [u8; 8])> =
+            LazyLock::new(|| (Redaction::default(), RandomState::new().hash_one(()).to_le_bytes()));
+        let policy = Policy { redaction: &DEFAULT.0, key: &DEFAULT.1 };
+        self.convert_from(batch, arrival, &Principal::address(arrival.sender), None, policy)
     }
 
-    /// Like [`Self::convert`], for a sender that is known by more than its address.
+    /// Like [`Self::convert`], with the producer's policy, for a sender that is known by more than its
+    /// address.
     pub fn convert_from(
         &self,
         batch: Batch,
         arrival: Arrival,
         principal: &Principal,
         process: Option<&SenderProcess>,
+        policy: Policy<'_>,
     ) -> Result<Converted, Error> {
-        let Batch { mut groups, metadata, rejected } = batch;
+        let Batch { mut groups, mut metadata, rejected } = batch;
         if matches!(arrival.protocol, Protocol::SkyWalking(_)) {
             lock(&self.instances).complete(arrival.sender, &mut groups);
         }
+        let removed = redaction::redact(policy, &mut groups, &mut metadata);
         let copied = groups.iter().map(|it| {
             let bytes = it.resource.bytes() + it.resource_details.bytes() + it.stream.bytes();
             bytes.saturating_mul(it.logs.len() + it.spans.len())
@@ -150,7 +164,7 @@ impl Intake {
         }
         let arrival = Arrival { sender: arrival.sender.to_canonical(), ..arrival };
         let result = Converted { rejected, ..Converted::default() };
-        let mut conversion = Conversion { intake: self, arrival, principal, process, result };
+        let mut conversion = Conversion { intake: self, arrival, principal, process, removed, result };
         lock(&self.metadata).extend(metadata);
         metrics::convert(&mut conversion, &groups);
         logs::convert(&mut conversion, &groups);

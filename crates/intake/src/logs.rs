@@ -34,7 +34,8 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
         let (origin, stream_id) = (source.origin(), fingerprint(names_and_values(stream)));
         let shared_bytes =
             resource.bytes() + stream.bytes() + origin.len() + source.service.len() + tenant.len();
-        let source_key = hash((tenant, &origin, stream_id));
+        // Pushes that differ only in their secrets are different pushes.
+        let source_key = hash((tenant, &origin, stream_id, conversion.removed));
         for log in logs {
             let LogRecord {
                 time_ns,

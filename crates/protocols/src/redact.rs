@@ -1,29 +1,22 @@
 //! Removes secrets and personal data from observed strings, before anything is stored or sent.
 //!
-//! Where a string has structure, only what is known to be harmless is kept: allowlisted query parameters,
-//! and the prose at the start of a database error. Elsewhere, `shape` recognizes secrets by their form,
-//! which is a heuristic. SQL literals are removed by `database::sql`. Authorization headers, cookies and
-//! bodies are never kept at all.
+//! The rules are in `metaflow_redact`. This module applies them to the fields of a request, within their size
+//! limits. Authorization headers, cookies and bodies are never kept at all.
 
-mod logs;
-mod shape;
 #[cfg(test)]
 mod tests;
 
-use std::{borrow::Cow, ops::Range};
+use std::borrow::Cow;
 
-use metaflow_agent_config::is_credential_name;
+use metaflow_redact::traffic::{self, is_contraction};
 
 use super::{Config, Text, Texts};
 use crate::parser::{
     Message, Outcome,
-    text::{ELLIPSIS, MARK, NAME_MAX, TEXT_MAX, mark_truncated, shorten, text, truncated_text},
+    text::{ELLIPSIS, NAME_MAX, TEXT_MAX, mark_truncated, shorten, text, truncated_text},
 };
-pub use logs::{log_attribute, log_text};
-pub use shape::{Ids, is_secret};
-
-/// Replaces a removed value. In paths it is [`MARK`], because `?` would start the query.
-pub(crate) const REDACTED: &str = "?";
+pub(crate) use metaflow_redact::REDACTED;
+pub use metaflow_redact::{Ids, is_secret};
 
 /// Phrases that follow the values in common database errors and describe the failure.
 const ERROR_PHRASES: [&str; 10] = [
@@ -76,9 +69,7 @@ pub(crate) fn error_text(config: &Config, value: &mut String) {
 pub(crate) fn url<'a>(config: &Config, bytes: &'a [u8], max: usize) -> Cow<'a, [u8]> {
     let mut url = Cow::Borrowed(&bytes[..bytes.len().min(max)]);
     if config.redact && !url.is_empty() {
-        let mut edit = Edit::new(config, &bytes[..url.len()]);
-        edit.url(0..url.len());
-        url = edit.finish().map_or(url, Cow::Owned);
+        url = traffic::url(&config.query_allowlist, &url).map_or(url, Cow::Owned);
         // The endpoint is derived from the result, and may no longer match the patterns.
         url = patterns(config, &url).map_or(url, Cow::Owned);
     }
@@ -97,21 +88,11 @@ pub(crate) fn free_text(config: &Config, bytes: &[u8], ids: Ids, max: usize) -> 
 
 /// Redacts a hierarchical name, such as a topic. Where possible, only the parts that look secret are masked.
 pub(crate) fn name(config: &Config, bytes: &[u8]) -> String {
-    let mut edit = Edit::new(config, &bytes[..bytes.len().min(TEXT_MAX)]);
-    // Addresses, URLs and quotations extend over several parts.
-    if config.redact && !edit.bytes.iter().any(|byte| b"%@= \"'`".contains(byte)) {
-        let mut at = 0;
-        for part in edit.bytes.split(|byte| matches!(byte, b'.' | b'/')) {
-            if is_secret(part, Ids::Mask) {
-                edit.replace(at..at + part.len(), MARK);
-            }
-            at += part.len() + 1;
-        }
-    }
-    free_text(config, edit.finish().as_deref().unwrap_or(bytes), Ids::Mask, NAME_MAX)
+    let masked = config.redact.then(|| traffic::name_parts(&bytes[..bytes.len().min(TEXT_MAX)])).flatten();
+    free_text(config, masked.as_deref().unwrap_or(bytes), Ids::Mask, NAME_MAX)
 }
 
-/// Truncates a database error at the first part that is not prose.
+/// Truncates a database error at the first part that is not prose, and masks the unknown words before it.
 ///
 /// Servers echo values with any quoting or none, and do not escape quotes in them, so the end of a value
 /// cannot be determined.
@@ -129,9 +110,12 @@ pub(crate) fn database_error(config: &Config, bytes: &[u8], max: usize) -> Strin
         // The value may have started earlier in this word.
         prose = prose.trim_end_matches(|character: char| character.is_ascii_graphic());
     }
-    let mut out = free_text(config, prose.as_bytes(), Ids::Mask, max);
+    let mut out = traffic::unknown_words(prose).unwrap_or_else(|| prose.to_owned());
     if !rest.is_empty() {
-        out.push_str(if rest.starts_with(':') { ": ?" } else { REDACTED });
+        match out.trim_end().strip_suffix(REDACTED) {
+            Some(start) => out.truncate(start.len() + REDACTED.len()),
+            None => out.push_str(if rest.starts_with(':') { ": ?" } else { REDACTED }),
+        }
         out.extend(ERROR_PHRASES.into_iter().find(|phrase| rest.contains(phrase)));
     }
     shorten(&mut out, max);
@@ -154,12 +138,12 @@ fn fields(config: &Config, texts: &mut Texts) {
     if let Some(masked) = masked(config, texts.user_agent().as_bytes(), Ids::Mask) {
         texts.set_bytes(Text::UserAgent, &masked, TEXT_MAX);
     }
-    if shape::has_password(texts.request_domain().as_bytes()) {
+    if traffic::has_password(texts.request_domain().as_bytes()) {
         let host = texts.request_domain().rsplit('@').next().unwrap_or_default().to_owned();
         texts.set(Text::RequestDomain, &host);
     }
     let client = texts.http_proxy_client();
-    if !client.is_empty() && !shape::is_addresses(client.as_bytes()) {
+    if !client.is_empty() && !is_addresses(client.as_bytes()) {
         texts.set(Text::ProxyClient, REDACTED);
     }
     for field in [Text::RequestIdOfRequest, Text::RequestIdOfResponse] {
@@ -184,172 +168,15 @@ fn fields(config: &Config, texts: &mut Texts) {
 
 /// Masks matches of the operator's patterns. Returns `None` if there are no matches.
 pub(crate) fn patterns(config: &Config, bytes: &[u8]) -> Option<Vec<u8>> {
-    if !config.redact || config.redact_patterns.is_empty() {
-        return None;
-    }
-    let mut edit = Edit::new(config, bytes);
-    for range in config.redact_patterns.find(bytes) {
-        edit.replace(range, MARK);
-    }
-    edit.finish()
+    config.redact.then(|| config.redact_patterns.mask(bytes)).flatten()
 }
 
 fn masked(config: &Config, bytes: &[u8], ids: Ids) -> Option<Vec<u8>> {
-    let mut edit = Edit::new(config, bytes);
-    edit.free_text(ids);
-    edit.finish()
+    traffic::free_text(&config.query_allowlist, bytes, ids)
 }
 
-/// Whether the byte at this position is the apostrophe in a word such as `doesn't`.
-fn is_contraction(bytes: &[u8], at: usize) -> bool {
-    at > 1 && bytes[at - 2].is_ascii_alphabetic() && bytes[at - 1..].starts_with(b"n't ")
-}
-
-/// Replaces parts of a string from left to right, and allocates only if there are any.
-struct Edit<'a> {
-    config: &'a Config,
-    bytes: &'a [u8],
-    out: Vec<u8>,
-    /// End of the last replaced part.
-    done: usize,
-    /// Judges a segment of a path, given what precedes it in the URL.
-    is_secret_segment: fn(&[u8], &[u8]) -> bool,
-}
-
-impl<'a> Edit<'a> {
-    fn new(config: &'a Config, bytes: &'a [u8]) -> Self {
-        Self {
-            config,
-            bytes,
-            out: Vec::new(),
-            done: 0,
-            is_secret_segment: |_, segment| is_secret(segment, Ids::Mask),
-        }
-    }
-
-    fn replace(&mut self, range: Range<usize>, mark: &str) {
-        if range.is_empty() {
-            return;
-        }
-        if range.start >= self.done {
-            self.out.reserve(self.bytes.len() - self.done);
-            self.out.extend_from_slice(&self.bytes[self.done..range.start]);
-            self.out.extend_from_slice(mark.as_bytes());
-        }
-        self.done = self.done.max(range.end);
-    }
-
-    fn finish(mut self) -> Option<Vec<u8>> {
-        (self.done > 0).then(|| {
-            self.out.extend_from_slice(&self.bytes[self.done..]);
-            self.out
-        })
-    }
-
-    /// Position of the first byte in the range that `is_end` accepts, or the end of the range.
-    fn find(&self, range: Range<usize>, is_end: impl Fn(u8) -> bool) -> usize {
-        self.bytes[range.clone()]
-            .iter()
-            .position(|byte| is_end(*byte))
-            .map_or(range.end, |at| range.start + at)
-    }
-
-    fn url(&mut self, Range { start, end }: Range<usize>) {
-        let bytes = self.bytes;
-        let path_end = memchr::memchr2(b'?', b'#', &bytes[start..end]).map_or(end, |at| start + at);
-        let mut at = start;
-        let slash = self.find(start..path_end, |byte| byte == b'/');
-        if bytes[slash..path_end].starts_with(b"//") && bytes[start..slash].ends_with(b":") {
-            let host = self.user_info(slash + 2..path_end);
-            at = self.find(host..path_end, |byte| byte == b'/');
-        }
-        while at < path_end {
-            if bytes[start..at].ends_with(b"//") {
-                at = self.user_info(at..path_end);
-            }
-            let segment_end = self.find(at..path_end, |byte| byte == b'/');
-            // Parameters can be part of the path: `/cart;jsessionid=1`, `/token=1`.
-            let name_end = self.find(at..segment_end, |byte| byte == b';' || byte == b'=');
-            if shape::has_password(&bytes[at..segment_end]) {
-                self.replace(at..segment_end, MARK);
-            } else if bytes[name_end..segment_end].starts_with(b"=") {
-                self.parameters(at..segment_end, b';', MARK);
-            } else {
-                if (self.is_secret_segment)(&bytes[start..at], &bytes[at..name_end]) {
-                    self.replace(at..name_end, MARK);
-                }
-                self.parameters(name_end + 1..segment_end, b';', MARK);
-            }
-            at = segment_end + 1;
-        }
-        let fragment = self.find(path_end..end, |byte| byte == b'#');
-        self.parameters(path_end + 1..fragment, b'&', REDACTED);
-        self.replace(fragment + 1..end, REDACTED);
-    }
-
-    /// Masks the user information at the start of the range, and returns its end.
-    fn user_info(&mut self, range: Range<usize>) -> usize {
-        let end = range.start + shape::user_info_length(&self.bytes[range.clone()]).unwrap_or(0);
-        self.replace(range.start..end, MARK);
-        end
-    }
-
-    fn parameters(&mut self, Range { start: mut at, end }: Range<usize>, separator: u8, mark: &str) {
-        while at < end {
-            let pair_end = self.find(at..end, |byte| byte == separator);
-            let equals = self.find(at..pair_end, |byte| byte == b'=');
-            let (name, value) = (&self.bytes[at..equals], (equals + 1).min(pair_end)..pair_end);
-            if self.config.is_allowed_parameter(name) {
-                if !shape::is_plain_value(&self.bytes[value.clone()]) {
-                    self.replace(value, mark);
-                }
-            } else if equals < pair_end && shape::is_name(name) {
-                self.replace(value, mark);
-            } else {
-                self.replace(at..pair_end, mark);
-            }
-            at = pair_end + 1;
-        }
-    }
-
-    fn free_text(&mut self, ids: Ids) {
-        let (bytes, mut at) = (self.bytes, 0);
-        let is_blank = |byte: u8| byte.is_ascii_whitespace();
-        while at < bytes.len() {
-            let end = self.find(at..bytes.len(), |byte| !shape::is_word(byte));
-            let (word, rest) = (&bytes[at..end], &bytes[end..]);
-            let next = rest.first().copied().unwrap_or_default();
-            let is_path = next == b'/' && word.is_empty() && (at == 0 || is_blank(bytes[at - 1]));
-            if is_path || rest.starts_with(b"://") {
-                let url_end = self.find(end..bytes.len(), is_blank);
-                self.url(at..url_end);
-                at = url_end;
-                continue;
-            }
-            if let Some(length) = shape::card_length(&bytes[at..]).filter(|length| *length > word.len()) {
-                self.replace(at..at + length, REDACTED);
-            } else if is_secret(word, ids) {
-                self.replace(at..end, REDACTED);
-            }
-            if matches!(next, b'"' | b'\'' | b'`') && !is_contraction(bytes, end) {
-                return self.replace(end..bytes.len(), REDACTED);
-            }
-            let has_secret_value = match next {
-                b'=' => !self.config.is_allowed_parameter(word),
-                b':' => is_credential_name(word),
-                b' ' => shape::is_auth_scheme(&bytes[..at], word),
-                _ => false,
-            };
-            if has_secret_value && end >= self.done {
-                let start = self.find(end + 1..bytes.len(), |byte| next == b'=' || !is_blank(byte));
-                self.replace(start..self.find(start..bytes.len(), is_blank), REDACTED);
-            } else if next == b':' {
-                let host = self.find(end + 1..bytes.len(), |byte| is_blank(byte) || b":@".contains(&byte));
-                if bytes.get(host) == Some(&b'@') {
-                    self.replace(end + 1..host, REDACTED);
-                }
-            }
-            at = end + 1;
-        }
-    }
+/// Whether it looks like a list of IP addresses, with or without ports.
+fn is_addresses(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| byte.is_ascii_hexdigit() || b".:[], ".contains(byte))
+        && memchr::memchr2(b'.', b':', bytes).is_some()
 }

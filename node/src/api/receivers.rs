@@ -27,7 +27,7 @@ use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::Store;
-use metaflow_intake::{Arrival, Converted, Intake, Output};
+use metaflow_intake::{Arrival, Converted, Intake, Output, Policy};
 use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
 use metaflow_intake_server::{Backend, Refusal};
 use metaflow_quota::{Lease, Pool, Principal, RateLimiter};
@@ -40,9 +40,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::auth::cluster_secret::{Purpose, Secret};
 use crate::clock;
 use crate::cluster::membership::Membership;
-use crate::config::Config;
+use crate::config::{Config, Redaction};
 use crate::monitoring::receivers::ReceiverMetrics;
 use commits::Commits;
 
@@ -75,6 +76,9 @@ pub(crate) struct SenderAddress(pub(crate) IpAddr);
 pub(crate) struct Receivers {
     pub(crate) intake: Arc<Intake>,
     limits: Limits,
+    redaction: Redaction,
+    /// The same on all nodes, so that they give a masked label the same digest.
+    secret: Secret,
     pub(super) metrics: ReceiverMetrics,
     bodies: Pool,
     decoders: Pool,
@@ -105,7 +109,7 @@ const OVERLOADED: Refusal = Refusal::Unavailable("the node is overloaded");
 const FAILED: Refusal = Refusal::Unavailable("the node failed to process the request");
 
 impl Receivers {
-    pub(crate) fn new(config: &Config, pipeline: Pipeline, metrics: ReceiverMetrics) -> Self {
+    pub(crate) fn new(config: &Config, secret: Secret, pipeline: Pipeline, metrics: ReceiverMetrics) -> Self {
         let name = format!("node-{}", config.node_id);
         let intake = Intake::new(metaflow_intake::Config {
             producer: name.clone(),
@@ -119,6 +123,8 @@ impl Receivers {
         Self {
             intake: Arc::new(intake.with_retention(config.retention.days)),
             limits: memory.limits,
+            redaction: config.redaction.clone(),
+            secret,
             metrics,
             bodies: Pool::new(memory.bodies),
             // On a busy machine, a large request takes many seconds, so one sender must not get them all.
@@ -180,8 +186,7 @@ impl Backend for Receivers {
                 let (arrival, started) =
                     (Arrival { protocol, sender: address, now_ns: clock::nanoseconds() }, thread_cpu_time());
                 let batch = decode(arrival.now_ns, &receivers.limits);
-                let converted =
-                    batch.and_then(|batch| receivers.intake.convert_from(batch, arrival, &owner, None));
+                let converted = batch.and_then(|batch| receivers.convert(batch, arrival, &owner));
                 let cost = cost(converted.as_ref().ok(), thread_cpu_time().saturating_sub(started));
                 receivers.rate.charge(&owner, cost, Instant::now().into_std());
                 converted
@@ -220,6 +225,12 @@ impl Backend for Receivers {
 }
 
 impl Receivers {
+    fn convert(&self, batch: Batch, arrival: Arrival, principal: &Principal) -> Result<Converted, Error> {
+        let key = self.secret.sign(Purpose::Redaction, &[]);
+        let policy = Policy { redaction: &self.redaction, key: key.as_ref() };
+        self.intake.convert_from(batch, arrival, principal, None, policy)
+    }
+
     /// Hands a batch to the ingester.
     async fn submit(&self, principal: &Principal, batch: metaflow_wire::Batch) -> Result<Submitted, Refusal> {
         let Pipeline { ingester, memory, .. } = &self.pipeline;

@@ -1,8 +1,8 @@
 //! The secret that the nodes of a cluster share, and the keys that are derived from it.
 //!
 //! The secret never leaves the node. It yields separate keys for connections between nodes, for gossip, for
-//! agent ID proofs and for logins. The file may have several lines, for rotation without downtime: the first
-//! line signs, and every line verifies.
+//! agent ID proofs, for logins and for masked labels. The file may have several lines, for rotation without
+//! downtime: the first line signs, and every line verifies.
 //!
 //! A node opens a connection to another one with [`PREFACE`] instead of the HTTP/2 preface. A mutual TLS
 //! handshake follows, also within a connection that is encrypted already, because agents may have
@@ -38,13 +38,15 @@ pub(crate) enum Purpose {
     Session,
     LoginLink,
     LoginAttempt,
+    /// The digests of masked labels.
+    Redaction,
 }
 
 /// One key of each kind per line of the file, of which there is at least one.
 struct Keys {
     connections: SharedKeys,
     /// Indexed by [`Purpose`].
-    signatures: Vec<[hmac::Key; 5]>,
+    signatures: Vec<[hmac::Key; 6]>,
 }
 
 /// Marks a request that arrived on a connection from an authenticated node.
@@ -150,8 +152,15 @@ fn parse(contents: &[Vec<u8>]) -> Result<Keys, String> {
     }
     let seeds: Vec<_> = secrets.iter().map(|secret| derive(secret, "metaflow connection")).collect();
     let signatures = secrets.iter().map(|secret| {
-        ["metaflow agent id", "metaflow gossip", "metaflow session", "metaflow link", "metaflow attempt"]
-            .map(|label| hmac::Key::new(hmac::HMAC_SHA256, &derive(secret, label)))
+        [
+            "metaflow agent id",
+            "metaflow gossip",
+            "metaflow session",
+            "metaflow link",
+            "metaflow attempt",
+            "metaflow redaction",
+        ]
+        .map(|label| hmac::Key::new(hmac::HMAC_SHA256, &derive(secret, label)))
     });
     let connections = SharedKeys::new(&seeds).map_err(|error| error.to_string())?;
     Ok(Keys { connections, signatures: signatures.collect() })

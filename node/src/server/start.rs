@@ -169,7 +169,8 @@ fn build_receivers(
         membership: Arc::clone(&wiring.http.cluster.membership),
         stop: stop.accepting.clone(),
     };
-    Arc::new(Receivers::new(config, pipeline, wiring.http.metrics.receivers().clone()))
+    let secret = wiring.http.guard.secret.clone();
+    Arc::new(Receivers::new(config, secret, pipeline, wiring.http.metrics.receivers().clone()))
 }
 
 fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events) -> Fleet {

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+pub use metaflow_redact::percent_decoded;
 pub(crate) use metaflow_schema::texts::{ELLIPSIS, mark_truncated, shorten};
 
 /// Maximum length of a string in a request record, except for statements.
@@ -87,26 +88,6 @@ pub(crate) fn words(line: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
 
 pub(crate) fn decimal(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
-}
-
-/// Decodes percent encoding: `%2C` is a comma.
-pub fn percent_decoded(bytes: &[u8]) -> Vec<u8> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut rest = bytes;
-    loop {
-        rest = match rest {
-            [b'%', high, low, rest @ ..] if digit(high).is_some() && digit(low).is_some() => {
-                out.extend(digit(high).zip(digit(low)).map(|(high, low)| (high * 16 + low) as u8));
-                rest
-            }
-            [byte, rest @ ..] => {
-                out.push(*byte);
-                rest
-            }
-            [] => return out,
-        };
-    }
 }
 
 /// Returns a request target's path without the query. Every segment that looks like an ID is replaced to keep

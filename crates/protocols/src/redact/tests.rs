@@ -74,7 +74,7 @@ fn passwords_in_urls_are_masked_in_any_position() {
     check_url("/proxy/postgres%3A%2F%2Fjoe%3Apw%40db%2Fx", "/proxy/*");
     check_url("//joe:pw@host/x", "//*@host/x");
     check_url("http://joe:p/w@host/x", "http://*@host/x");
-    check_url("http://joe:p#w@host/x", "http://*#?");
+    check_url("http://joe:p#w@host/x", "http://*@host/x");
     check_url("joe:p;w@host:443", "*");
     check_url("http://host:80/@scope/x", "http://host:80/@scope/x");
     check_url("http://[::1]/@scope/x", "http://[::1]/@scope/x");
@@ -97,7 +97,7 @@ fn database_errors_end_before_their_first_value() {
             "invalid input syntax for type integer: \"{\"a\":\"pw\"}\"",
             "invalid input syntax for type integer: ?",
         ),
-        ("Syntaxfehler bei \u{bb}pw\u{ab}", "Syntaxfehler bei ?"),
+        ("Syntaxfehler bei \u{bb}pw\u{ab}", "?"),
         ("ERR unknown command `HELLO`, with args beginning with: `pw`", "ERR unknown command ?"),
         ("value 123456 is out of range", "value ? is out of range"),
         ("no account for joe@example.com", "no account for ?"),
@@ -163,6 +163,109 @@ fn patterns_do_not_hide_matches_from_each_other_and_are_bounded() {
     let masked = |sources: &[&str], text: &str| patterns(&with_patterns(sources), text.as_bytes()).unwrap();
     assert_eq!(masked(&["acct", r"acct-\d+"], "a acct-12 b"), b"a * b");
     assert_eq!(masked(&["a"], &"a.".repeat(100)), format!("{}*", "*.".repeat(16)).as_bytes());
+}
+
+#[track_caller]
+fn check_key(input: &str, expected: &str) {
+    assert_eq!(free_text(&Config::default(), input.as_bytes(), Ids::Mask, 1024), expected);
+}
+
+#[test]
+fn any_secret_is_masked_after_a_telling_word() {
+    check_url("/reset-password/Xk7pQ2mZ9aB", "/reset-password/*");
+    check_url("/otp/verify/483920", "/otp/verify/*");
+    check_url("/patients/ssn/078051120/visits", "/patients/ssn/*/visits");
+    check_url("/invite/token/mopatilukaveronisuda", "/invite/token/*");
+    check_url("/verifyEmail/swordfish", "/verifyEmail/*");
+    check_url("/reset/MQ/c3x9q2", "/reset/*/*");
+    check_url("/keys/x7k2p9/otp-483920", "/keys/*/otp-*");
+    check_key("otp:483920", "otp:?");
+    check_key("reset:swordfish:count", "reset:?:count");
+    check_key("sms_code_483920", "sms_code_?");
+    assert_eq!(name(&Config::default(), b"user.reset.swordfish"), "user.reset.*");
+    for path in
+        ["/password/reset/confirm", "/oauth2/token/refresh", "/auth/zitadel", "/tokens/42", "/reset/{id}"]
+    {
+        check_url(path, path);
+    }
+}
+
+#[test]
+fn card_and_phone_numbers_are_masked_in_paths_and_keys() {
+    check_url("/pay/card-4111111111111111", "/pay/*");
+    check_url("/users/15550100770/+4915112345678/555-010-0770/078-05-1120", "/users/*/*/*/*");
+    check_key("user:15550100770", "user:?");
+    check_key("sms_code_15550100770", "sms_code_?");
+    check_key("otp.15550100770", "otp.?");
+    check_key("15550100770", "?");
+    for key in ["rate:1700000000", "1700000000000-0", "day:2026-10-02", "10.100.200.250", "order:12345678"] {
+        check_key(key, key);
+    }
+}
+
+#[test]
+fn base64_is_masked_across_slashes_and_as_a_parameter_name() {
+    check_url("/files/wJalrXU/tnFEMI/K7MDENG/bPxRfiCY/download", "/files/*/*/*/*/download");
+    check_url("/login?am9lOnNlY3JldDE=", "/login??");
+    check_url("/login?dXNlcjpwdw==&userId=&page=2", "/login??&userId=&page=2");
+    check_url("/Users/Me/Items/V2/GetAll", "/Users/Me/Items/V2/GetAll");
+}
+
+#[test]
+fn no_part_of_a_password_with_delimiters_remains() {
+    let delimiters = ["/", "?", "#", ":", "@", ";", "&", "/77/"];
+    for (first, second) in delimiters.iter().flat_map(|first| delimiters.map(|second| (first, second))) {
+        for start in ["77", "77Z", "Z"] {
+            for before in ["http://", "redis://", "/proxy/http://", "/proxy/", ""] {
+                let input = format!("{before}joe:{start}{first}Z{second}Z@host/x");
+                let as_url = text(&url(&Config::default(), input.as_bytes(), 1024), 1024);
+                let as_text = free_text(&Config::default(), input.as_bytes(), Ids::Mask, 1024);
+                for output in [as_url, as_text] {
+                    assert!(!output.contains(['7', 'Z']), "{input} became {output}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn database_errors_lose_unquoted_words_that_are_values() {
+    for (message, expected) in [
+        ("ERR wrong password swordfish for user zelda", "ERR wrong password ? for user ?"),
+        ("Zelda Fitzgerald is not allowed", "? is not allowed"),
+    ] {
+        assert_eq!(database_error(&Config::default(), message.as_bytes(), 1024), expected);
+    }
+}
+
+/// The shares that `docs/security.md` gives are printed with `--nocapture`.
+#[test]
+fn few_random_tokens_are_missed() {
+    const LOWER: &str = "abcdefghijklmnopqrstuvwxyz";
+    const TOKENS: usize = 10_000;
+    let base36 = format!("{LOWER}0123456789");
+    let base62 = format!("{base36}{}", LOWER.to_uppercase());
+    let base64 = format!("{base62}+/");
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut worst = 0;
+    let hex = "0123456789abcdef";
+    for (name, alphabet) in
+        [("hex", hex), ("lowercase", LOWER), ("base36", &base36), ("base62", &base62), ("base64", &base64)]
+    {
+        for (before, length) in [("files", 16), ("files", 24), ("files", 32), ("reset", 6), ("reset", 10)] {
+            let is_missed = |_: &usize| {
+                let token: Vec<u8> = (0..length).filter_map(|_| random.choice(alphabet.bytes())).collect();
+                let path = [b"/", before.as_bytes(), b"/", &token].concat();
+                let stored = url(&Config::default(), &path, 1024);
+                // It counts as missed if more than half of it is left.
+                stored[before.len()..].iter().filter(|byte| !b"*/".contains(byte)).count() > length / 2 + 1
+            };
+            let missed = (0..TOKENS).filter(is_missed).count();
+            eprintln!("{name}, {length} characters after /{before}/: {missed} of {TOKENS} missed");
+            worst = worst.max(missed);
+        }
+    }
+    assert!(worst <= TOKENS / 50, "{worst}");
 }
 
 proptest! {

@@ -49,6 +49,7 @@ fn values_are_redacted() {
     check(&["AUTH", "joe", "secret"], "AUTH ? ?");
     check(&["HELLO", "3", "AUTH", "joe", "secret"], "HELLO ? ? ? ?");
     check(&["LRANGE", "l", "0", "299"], "LRANGE l 0 299");
+    check(&["HGET", "emails", "zelda"], "HGET emails ?");
     check(&["FT.SEARCH", "idx", "secret"], "FT.SEARCH idx ?");
 }
 

@@ -9,7 +9,7 @@ fn literals_and_comments_are_removed() {
         assert_eq!(redact(statement, Dialect::MySql), expected);
     }
     check("select * from t where id=1", "select * from t where id=?");
-    check("a = 'it''s' AND b = \"x\\\"y\" AND c=0xFF", "a = ? AND b = ? AND c=?");
+    check("a = 'it''s' AND b = \"x\\'y\" AND c=0xFF", "a = ? AND b = ? AND c=?");
     check("VALUES (1.5e-3,-2,.5,NULL,x'ff')", "VALUES (?,-?,?,NULL,x?)");
     check("select `a1`.b2, t3.c from d4.e5", "select `a1`.b2, t3.c from d4.e5");
     check("select @@version limit 1", "select @@version limit ?");
@@ -17,7 +17,7 @@ fn literals_and_comments_are_removed() {
     check("select 'cut", "select ?");
     check("select caf\u{e9} '\u{e9}'", "select caf\u{e9} ?");
     check("1-1", "?-?");
-    check(r"VALUES ('O\'Brien', 'a\\', 'secret')", "VALUES (?, ?, ?)");
+    check(r"VALUES ('a\\', 'O\'Brien', 'secret')", "VALUES (?, ?");
     // With NO_BACKSLASH_ESCAPES, the first string ends after the backslash.
     check(r"VALUES ('C:\', 'secret', 'D:\', '$ecret')", "VALUES (?");
 }
@@ -29,10 +29,10 @@ fn postgresql_quoting_and_comments_are_handled() {
         assert_eq!(redact(statement, Dialect::PostgreSql), expected);
     }
     check("select \"a b\" from t where c = 'x' and d = $1", "select \"a b\" from t where c = ? and d = $1");
-    // A backslash is an ordinary character, except after an E.
-    check("select 'a\\', 'secret'", "select ?, ?");
+    // Only after an E is it certain what a backslash before a quote means.
+    check("select 'a\\b', 'a\\', 'secret'", "select ?, ?");
     check("select E'a\\', secret', 1", "select E?, ?");
-    check("select type'a\\', 'secret'", "select type?, ?");
+    check("select type'a\\', 'secret'", "select type?");
     check("do $$ secret 'x' $$, $f$ it's $$ secret $f$ from a$b$c", "do ?, ? from a$b$c");
     check("select $1::int, $$cut", "select $1::int, ?");
     check("select a #> '{b}' /* x /* y */ secret */ --secret", "select a #> ? ");
@@ -144,5 +144,34 @@ fn unquoted_arguments_of_procedures_are_strings() {
         ("GRANT EXECUTE ON p TO a, b", "GRANT EXECUTE ON p TO a, b"),
     ] {
         assert_eq!(redact(statement, Dialect::TransactSql), expected);
+    }
+}
+
+#[test]
+fn no_reading_of_an_ambiguous_escape_reveals_a_string() {
+    use Dialect::{MySql, PostgreSql};
+    for (dialect, statement, expected) in [
+        // With `standard_conforming_strings = off`, this is one string.
+        (PostgreSql, r"select 'a\', secret', 1", "select ?"),
+        (PostgreSql, r"select '\') secret'", "select ?"),
+        // With `NO_BACKSLASH_ESCAPES`, these are two.
+        (MySql, r"select 'C:\'as p,'secret # x'", "select ?"),
+        (MySql, r"select 'C:\'as p,'secret `x'", "select ?"),
+    ] {
+        assert_eq!(redact(statement, dialect), expected, "{statement}");
+    }
+}
+
+#[test]
+fn credentials_that_are_written_like_identifiers_are_removed() {
+    for (statement, expected) in [
+        ("ALTER USER joe IDENTIFIED BY swordfish", "ALTER USER joe IDENTIFIED BY ?"),
+        (r#"UPDATE t SET api_token = "swordfish", pwd = swordfish"#, "UPDATE t SET api_token = ?, pwd = ?"),
+        (
+            "SET token = u.token, secret = md5(a), pwd = NULL",
+            "SET token = u.token, secret = md5(a), pwd = NULL",
+        ),
+    ] {
+        assert_eq!(redact(statement, Dialect::PostgreSql), expected);
     }
 }

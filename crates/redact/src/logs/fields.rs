@@ -3,93 +3,138 @@
 
 use std::ops::Range;
 
-use metaflow_agent_config::is_credential_name;
+use super::{ends_value, is_quote};
+use crate::edit::Edit;
+use crate::names::{Field, ends_with};
+use crate::{REDACTED, shape};
 
-use super::{Edit, ends_value, is_quote};
-
-/// Too short or too common to count anywhere in a name: `DB_PASS` is a credential, and `bypass` is not.
-const LAST_WORDS: [&str; 4] = ["pass", "pw", "cvv", "cvc"];
-/// What makes a name that ends in `key` a credential's.
-const KEY_KINDS: [&str; 8] =
-    ["access", "account", "auth", "encryption", "license", "master", "private", "signing"];
 /// Bounds each search ahead, which keeps the time for a line linear.
 const LOOKAHEAD_BYTES: usize = 128;
-/// The digits of a 64-bit number, which is too short to be a session's secret.
-const NUMBER_DIGITS_MAX: usize = 20;
-
-/// Whether a field's value must be masked.
-pub(super) fn is_credential(name: &[u8], value: &[u8]) -> bool {
-    let is_counted = ["session", "sessionid", "session_id", "tokens", "_count", ".count"]
-        .iter()
-        .any(|it| ends_with(name, it));
-    names_credential(name) && !(is_counted && is_number(value))
-}
+/// Programs, and their short option for a password.
+const PASSWORD_OPTIONS: [(&str, u8); 7] = [
+    ("curl", b'u'),
+    ("login", b'p'),
+    ("mariadb", b'p'),
+    ("mongo", b'p'),
+    ("mysql", b'p'),
+    ("redis-cli", b'a'),
+    ("sshpass", b'p'),
+];
 
 fn names_credential(name: &[u8]) -> bool {
-    let is_last_word = |word: &&str| {
-        without_suffix(name, word).is_some_and(|start| {
-            let is_camel_case =
-                |last: &u8| last.is_ascii_lowercase() && name[start.len()].is_ascii_uppercase();
-            start.last().is_none_or(|last| !last.is_ascii_alphabetic() || is_camel_case(last))
-        })
-    };
-    let is_key = without_suffix(name, "key").is_some_and(|start| {
-        let kind = match start {
-            [kind @ .., b'_' | b'-' | b'.'] | kind => kind,
-        };
-        KEY_KINDS.iter().any(|it| ends_with(kind, it))
-    });
-    is_credential_name(name) || is_key || LAST_WORDS.iter().any(is_last_word)
-}
-
-fn is_number(value: &[u8]) -> bool {
-    let is_digits = match value.strip_prefix(b"0x") {
-        Some(digits) => digits.iter().all(u8::is_ascii_hexdigit),
-        None => value.iter().all(|byte| byte.is_ascii_digit() || *byte == b'_'),
-    };
-    is_digits && value.len() <= NUMBER_DIGITS_MAX
-}
-
-fn without_suffix<'a>(word: &'a [u8], suffix: &str) -> Option<&'a [u8]> {
-    let (start, end) = word.split_at(word.len().checked_sub(suffix.len())?);
-    end.eq_ignore_ascii_case(suffix.as_bytes()).then_some(start)
-}
-
-fn ends_with(word: &[u8], suffix: &str) -> bool {
-    without_suffix(word, suffix).is_some()
+    Field::of(name).is_sensitive()
 }
 
 impl Edit<'_> {
-    /// The secret that follows the word in this range, if the word announces one.
-    pub(super) fn credential(&self, Range { start, end }: Range<usize>) -> Option<Range<usize>> {
-        let (bytes, name) = (self.bytes, &self.bytes[start..end]);
+    /// The secret that follows the word in this range, if the word announces one. `has_sign` is whether
+    /// the text has an `@`.
+    pub(super) fn credential(
+        &mut self,
+        word: Range<usize>,
+        is_request: bool,
+        has_sign: bool,
+    ) -> Option<Range<usize>> {
+        let (bytes, Range { start, end }) = (self.bytes, word);
+        let name = &bytes[start..end];
+        if name.starts_with(b"-")
+            && let Some(secret) = self.private_key(start..end).or_else(|| self.short_option(start..end))
+        {
+            return Some(secret);
+        }
         // A name may be in brackets or in quotes, which may be escaped.
         let separator = self.skip(end, |byte| ends_value(byte) || byte == b']');
         let is_spaced = bytes.get(self.skip(end, |_| false)) == Some(&b' ');
+        let field = || {
+            let is_api_key = name.eq_ignore_ascii_case(b"key") && ends_with(&bytes[..start], "api ");
+            if is_api_key || is_request && name == b"data" { Field::Secret } else { Field::of(name) }
+        };
         let is_flag = || name.starts_with(b"-") && names_credential(name);
         let value = match *bytes.get(separator)? {
             _ if is_spaced && name.eq_ignore_ascii_case(b"bearer") => return Some(self.value(name, end)),
+            _ if is_spaced && name == b"Basic" => {
+                let value =
+                    separator..self.find(separator..bytes.len(), |byte| ends_value(byte) || byte == b',');
+                return shape::is_base64(&bytes[value.clone()]).then_some(value);
+            }
             // The verdict of a test.
             b':' if name == b"PASS" => return None,
-            b'=' | b':' if names_credential(name) => self.value(name, separator + 1),
-            b':' => return self.password_of_dsn(separator + 1),
+            b'=' | b':' if field().is_sensitive() && !self.is_in_arn(start) => {
+                self.with_spaces(start, self.value(name, separator + 1))
+            }
+            b':' if has_sign => return self.password_of_dsn(separator + 1),
+            b':' | b'=' => return None,
             _ if self.is_start_tag(start) && names_credential(name) => self.element_text(end)?,
             // The next element of a list of quoted arguments.
             b',' if !is_spaced && separator > end && is_flag() => self.value(name, separator + 1),
-            b',' if !is_spaced && separator > end && names_credential(name) => {
-                self.value(name, self.second_of_pair(start, separator + 1)?)
-            }
+            b',' if !is_spaced && separator > end => self
+                .value(name, self.second_of_pair(start, separator + 1).filter(|_| names_credential(name))?),
             b'-' => return None,
             _ if is_spaced && is_flag() => self.value(name, end),
             _ => return None,
         };
-        is_credential(name, &bytes[value.clone()]).then(|| self.with_announced(value))
+        if field() == Field::Query && is_quote(bytes[value.start - 1]) {
+            self.parameters(
+                value.start + usize::from(bytes[value.clone()].starts_with(b"?"))..value.end,
+                b'&',
+                REDACTED,
+            );
+            return Some(value.end..value.end);
+        }
+        // A long value is never harmless, and would be searched again for each name in it.
+        (value.len() > LOOKAHEAD_BYTES || field().hides(name, &bytes[value.clone()]))
+            .then(|| self.with_announced(value))
     }
 
-    /// Where the value starts in `('name', 'x')` or `{"name": "name", "value": "x"}`.
+    /// In a connection string, a value extends to the next semicolon: `Server=db;Password=a b;`.
+    fn with_spaces(&self, name_start: usize, value: Range<usize>) -> Range<usize> {
+        if !self.bytes[..name_start].ends_with(b";") || !self.bytes[value.end..].starts_with(b" ") {
+            return value;
+        }
+        let limit = self.bytes.len().min(value.end + LOOKAHEAD_BYTES);
+        let end = self.find(value.end..limit, |byte| is_quote(byte) || matches!(byte, b';' | b'\n'));
+        if self.bytes.get(end) == Some(&b';') { value.start..end } else { value }
+    }
+
+    /// What follows `-----BEGIN RSA PRIVATE KEY-----`, given its first word.
+    fn private_key(&self, Range { start, end }: Range<usize>) -> Option<Range<usize>> {
+        const LABEL_END: &[u8] = b"PRIVATE KEY-----";
+        let head = self.bytes[start..end].ends_with(b"--BEGIN").then(|| &self.bytes[end..])?;
+        let from = end
+            + memchr::memmem::find(&head[..head.len().min(2 * LABEL_END.len())], LABEL_END)?
+            + LABEL_END.len();
+        let is_end = |at: &usize| is_quote(self.bytes[*at]) || self.bytes[*at..].starts_with(b"-----END");
+        Some(from..(from..self.bytes.len()).find(is_end).unwrap_or(self.bytes.len()))
+    }
+
+    /// The password in `mysql -pS` or `curl -u joe:S`.
+    fn short_option(&self, Range { start, end }: Range<usize>) -> Option<Range<usize>> {
+        let (letter, before) =
+            (self.bytes[start..end].get(1)?, &self.bytes[start.saturating_sub(LOOKAHEAD_BYTES)..start]);
+        let is_used = |(program, option): &(&str, u8)| {
+            option == letter && memchr::memmem::find(before, program.as_bytes()).is_some()
+        };
+        // The value may be the next element of a list.
+        let from = start + 2 + if self.bytes[start + 2..].starts_with(b"\",") { 2 } else { 0 };
+        let has_value = !self.bytes[self.skip(from, ends_value)..].starts_with(b"-");
+        (has_value && PASSWORD_OPTIONS.iter().any(is_used)).then(|| self.value(b"", from))
+    }
+
+    /// Whether the name is a part of an AWS resource name, as in `arn:aws:secretsmanager:...:secret:shop`.
+    fn is_in_arn(&self, start: usize) -> bool {
+        let before = &self.bytes[start.saturating_sub(LOOKAHEAD_BYTES)..start];
+        let chain = before.rsplit(|byte| !shape::is_word(*byte) && *byte != b':').next();
+        chain.is_some_and(|chain| chain.starts_with(b"arn:"))
+    }
+
+    /// Where the value starts in `('name', 'x')`, `[["name", "x"]]` or `{"name": "name", "value": "x"}`.
     /// A list of names has none.
     fn second_of_pair(&self, name_start: usize, from: usize) -> Option<usize> {
-        if matches!(self.bytes[..name_start], [.., b'(', _] | [.., b'(', b'b', _]) {
+        let is_first = match &self.bytes[..name_start] {
+            [.., b'(', _] | [.., b'(', b'b', _] => true,
+            [before @ .., b'[', _] => matches!(before.trim_ascii_end(), [.., b'['] | [.., b']', b',']),
+            _ => false,
+        };
+        if is_first {
             return Some(from);
         }
         let key = self.skip(from, ends_value);
@@ -99,7 +144,20 @@ impl Edit<'_> {
     }
 
     /// The end of a URL, or the start of a credential among its properties, as in JDBC's `;password=x`.
-    pub(super) fn end_of_url(&self, mut at: usize) -> usize {
+    /// A path without a query also ends where a list continues.
+    pub(super) fn end_of_url(&self, mut at: usize, is_path: bool) -> usize {
+        let limit = self.find(at..self.bytes.len(), |byte| ends_value(byte) || b"?,<|\x1b;".contains(&byte));
+        if is_path && !matches!(self.bytes.get(limit), Some(b'?' | b';')) {
+            return limit;
+        }
+        // A quote in a password does not end the URL.
+        if !is_path && let Some(colon) = memchr::memchr(b':', &self.bytes[at + 1..limit]) {
+            let password = at + colon + 2;
+            let blank = self.find(password..self.bytes.len().min(password + LOOKAHEAD_BYTES), |byte| {
+                byte.is_ascii_whitespace() || matches!(byte, b'/' | b',' | b'@')
+            });
+            at = if self.bytes.get(blank) == Some(&b'@') { blank } else { at };
+        }
         loop {
             at = self.find(at..self.bytes.len(), |byte| ends_value(byte) || byte == b';');
             if self.bytes.get(at) != Some(&b';') {
@@ -114,15 +172,15 @@ impl Edit<'_> {
     }
 
     /// The end of a header's line, or of the string that it is in. A quote after `=` opens a value instead.
-    fn end_of_header(&self, mut at: usize) -> usize {
-        let bytes = self.bytes;
+    fn end_of_header(&self, from: usize) -> usize {
+        let (bytes, mut at) = (self.bytes, from);
         loop {
             at = self.find(at..bytes.len(), |byte| byte == b'\n' || is_quote(byte));
             // Base64 may end with `=` too.
             let opens =
                 matches!(bytes[at..], [b'"', next, ..] if !ends_value(next) && !b",)]}".contains(&next));
             if !(opens && matches!(bytes[..at], [.., b'='] | [.., b'=', b'\\'])) {
-                return at;
+                return at - usize::from(at < bytes.len() && bytes[from..at].ends_with(b"\\"));
             }
             at = self.closing_quote(at).end;
         }
@@ -151,6 +209,14 @@ impl Edit<'_> {
     pub(super) fn skip(&self, mut at: usize, is_skipped: impl Fn(u8) -> bool) -> usize {
         loop {
             let rest = &self.bytes[at..];
+            match rest.first() {
+                Some(b'\x1b' | b'\\') => {}
+                Some(byte) if is_skipped(*byte) => {
+                    at += 1;
+                    continue;
+                }
+                _ => return at,
+            }
             // JSON escapes the control character.
             let code = [&b"\x1b["[..], br"\u001b["].iter().find_map(|start| {
                 let end = self
@@ -173,13 +239,15 @@ impl Edit<'_> {
         before.find(|byte| !byte.is_ascii_alphanumeric() && **byte != b':') == Some(&b'<')
     }
 
-    /// The password in `user:password@tcp(host)/database`, which has no scheme to mark it as a URL.
+    /// The password in `user:password@host`, which has no scheme to mark it as a URL.
     fn password_of_dsn(&self, start: usize) -> Option<Range<usize>> {
-        let end = self.find(start..self.bytes.len().min(start + LOOKAHEAD_BYTES), ends_value);
-        let is_end = |at: &usize| {
-            [&b"@tcp("[..], b"@unix(", b"@(", b"@/"].iter().any(|it| self.bytes[*at..].starts_with(it))
-        };
-        Some(start..(start..end).filter(|at| self.bytes[*at] == b'@').find(is_end)?)
+        let ahead = &self.bytes[start..self.bytes.len().min(start + LOOKAHEAD_BYTES)];
+        let end = self.find(start..start + ahead.len(), ends_value);
+        let sign = start + shape::host_sign(&self.bytes[start..end])?;
+        // A URL is masked as such, and a digest may be just beyond the search.
+        let is_password = !self.bytes[start..sign].windows(3).any(|it| it == b"://")
+            && !self.bytes[sign..].starts_with(b"@sha256");
+        is_password.then_some(start..sign)
     }
 
     fn value(&self, name: &[u8], from: usize) -> Range<usize> {
@@ -193,6 +261,8 @@ impl Edit<'_> {
             (b"" | b"b" | b"u", Some(&quote)) if is_quote(quote) => {
                 return opening + 1..self.closing_quote(opening).start;
             }
+            // It has been masked already.
+            (b"", Some(b'?')) if bytes.get(opening + 1) == Some(&b' ') => opening + 1,
             (b"", Some(b'[' | b'{')) => self.end_of_word(self.closing_bracket(opening)),
             // These headers have several words: `Authorization: Basic ...`.
             _ if ends_with(name, "authorization") || ends_with(name, "cookie") => {
@@ -210,6 +280,8 @@ impl Edit<'_> {
     fn end_of_word(&self, from: usize) -> usize {
         let is_end = |byte: u8| byte.is_ascii_whitespace() || is_quote(byte) || byte == 0x1b;
         let end = self.find(from..self.bytes.len(), is_end);
+        // The quote may be escaped.
+        let end = end - usize::from(end < self.bytes.len() && self.bytes[from..end].ends_with(b"\\"));
         end - self.bytes[from..end].iter().rev().take_while(|byte| b",;})]".contains(byte)).count()
     }
 

@@ -1,9 +1,10 @@
 //! The operator's own patterns: regular expressions with bounded size and linear matching time.
 
-use std::ops::Range;
-
 use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
+
+use crate::MARK;
+use crate::edit::{Edit, Mode};
 
 /// Maximum number of patterns in the host's file. A node can add the same number again.
 pub(crate) const PATTERNS_MAX: usize = 16;
@@ -31,9 +32,12 @@ impl Patterns {
         self.0.iter().any(|pattern| pattern.is_match(text))
     }
 
-    /// The matches of all patterns, ordered by start; they may overlap. Every pattern sees the original
-    /// text, so adding a pattern never hides a match from another one.
-    pub fn find(&self, text: &[u8]) -> Vec<Range<usize>> {
+    /// Masks the matches of all patterns. Every pattern sees the original text, so adding a pattern never
+    /// hides a match from another one.
+    pub fn mask(&self, text: &[u8]) -> Option<Vec<u8>> {
+        if self.is_empty() {
+            return None;
+        }
         let mut ranges = Vec::new();
         for pattern in &self.0 {
             let mut matches = pattern.find_iter(text).map(|found| found.range());
@@ -41,7 +45,9 @@ impl Patterns {
             ranges.extend(matches.next().map(|found| found.start..text.len()));
         }
         ranges.sort_unstable_by_key(|range| range.start);
-        ranges
+        let mut edit = Edit::new(text, Mode::Text, &[]);
+        ranges.into_iter().for_each(|range| edit.replace(range, MARK));
+        edit.finish()
     }
 }
 

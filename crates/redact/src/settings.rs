@@ -1,4 +1,4 @@
-//! The `[redaction]` section: what the agent removes from requests and logs.
+//! The `[redaction]` section: what agents and nodes remove from the data that they take in.
 
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ const QUERY_ALLOWLIST: [&str; 14] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Redaction {
-    /// Redact secrets and literals in requests before they are stored anywhere.
+    /// Redact secrets and literals before they are stored anywhere.
     pub enabled: bool,
     /// Query parameters whose values are kept. All other values are dropped.
     pub query_allowlist: Vec<String>,
@@ -36,7 +36,7 @@ impl Default for Redaction {
 }
 
 impl Redaction {
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    pub fn check(&self) -> anyhow::Result<()> {
         ensure!(
             self.query_allowlist.len() <= ALLOWLIST_MAX,
             "redaction.query_allowlist has more than {ALLOWLIST_MAX} names"
