@@ -59,6 +59,13 @@ const PROJECT_TOOLS: [&str; 16] = [
 const LAUNCHERS: [(&str, &str); 2] =
     [("org.apache.catalina.startup.", "tomcat"), ("org.springframework.boot.loader.", "spring-boot")];
 
+/// Options of Python's application servers that take no value.
+#[rustfmt::skip]
+const SERVER_FLAGS: [&str; 10] = [
+    "--", "--access-log", "--call", "--capture-output", "--daemon", "--factory", "--preload",
+    "--proxy-headers", "--reload", "-D",
+];
+
 /// Derives a process's name.
 pub(in crate::host::inventory) fn name(command: &Command<'_>) -> Name {
     let Command { comm, arguments, file, dir } = *command;
@@ -195,19 +202,24 @@ fn application<'a>(arguments: &[&'a str]) -> Option<&'a str> {
     };
     // In a title, the application is in brackets: `gunicorn: master [shop.wsgi:application]`.
     let bare = |word: &'a str| word.trim_matches(['[', ']']);
-    let mut words = arguments.iter().copied();
-    let with_object = words.find_map(|word| {
+    // After an option, a word may be that option's value.
+    let is_positional = |at: usize| {
+        let before = at.checked_sub(1).map_or("", |before| arguments[before]);
+        let is_flag = SERVER_FLAGS.contains(&before) || before.starts_with("--no-") || before.contains('=');
+        is_flag || !before.starts_with('-')
+    };
+    let with_object = arguments.iter().enumerate().find_map(|(at, &word)| {
         let (module, object) = bare(word).split_once(':')?;
         let is_address = ["unix", "fd", "file", "python"].contains(&module);
         let is_object = object.starts_with(|letter: char| letter.is_ascii_alphabetic() || letter == '_');
-        (is_module(module) && is_object && !is_address).then_some(module)
+        let is_certain = is_positional(at) || matches!(object, "app" | "application");
+        (is_module(module) && is_object && is_certain && !is_address).then_some(module)
     });
     let in_title = arguments.iter().copied().find(|word| word.starts_with('[')).map(bare);
-    // After an option, the last word may be that option's value.
-    let last = match arguments {
-        [.., before, last] if !before.starts_with('-') => Some(*last),
-        _ => None,
-    };
+    // An option may take several values, so a last word must also look like a module.
+    let last = arguments.last().copied();
+    let last =
+        last.filter(|word| is_positional(arguments.len() - 1) && (word.contains('.') || is_common(word)));
     let alone = [in_title, arguments.first().copied(), last];
     with_object.or_else(|| alone.into_iter().flatten().find(|word| is_module(word)))
 }

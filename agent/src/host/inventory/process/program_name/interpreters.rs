@@ -26,9 +26,11 @@ struct ShortOptions {
     runs: &'static str,
     /// The value is an inline program.
     inline: &'static str,
+    /// Those known to take no value. `None` if the lists above have all that take one.
+    flags: Option<&'static str>,
 }
 
-const NONE: ShortOptions = ShortOptions { with_value: "", joined: "", runs: "", inline: "" };
+const NONE: ShortOptions = ShortOptions { with_value: "", joined: "", runs: "", inline: "", flags: None };
 
 #[rustfmt::skip]
 const INTERPRETERS: &[Interpreter] = &[
@@ -40,7 +42,7 @@ const INTERPRETERS: &[Interpreter] = &[
     },
     Interpreter {
         names: &["node", "nodejs", "bun"],
-        letters: ShortOptions { with_value: "rC", inline: "ep", ..NONE },
+        letters: ShortOptions { with_value: "rC", inline: "ep", flags: Some("bci"), ..NONE },
         with_value: &[
             "--allow-fs-read", "--allow-fs-write", "--conditions", "--config", "--cpu-prof-dir",
             "--cpu-prof-interval", "--cpu-prof-name", "--cwd", "--diagnostic-dir", "--disable-warning",
@@ -57,7 +59,7 @@ const INTERPRETERS: &[Interpreter] = &[
     },
     Interpreter {
         names: &["deno"],
-        letters: ShortOptions { with_value: "cL", ..NONE },
+        letters: ShortOptions { with_value: "cL", flags: Some("AENPRSWqr"), ..NONE },
         with_value: &["--cert", "--config", "--import-map", "--location", "--lock", "--log-level", "--seed"],
         runs: &[], inline: &["eval", "repl"], before: &["run", "serve"],
     },
@@ -75,7 +77,7 @@ const INTERPRETERS: &[Interpreter] = &[
     },
     Interpreter {
         names: &["dotnet", "mono"],
-        letters: NONE,
+        letters: ShortOptions { flags: Some("d"), ..NONE },
         with_value: &[
             "--runtimeconfig", "--depsfile", "--additionalprobingpath", "--additional-deps", "--roll-forward",
             "--fx-version", "--launch-profile", "-c", "--configuration", "-f", "--framework", "--config",
@@ -112,7 +114,7 @@ const INTERPRETERS: &[Interpreter] = &[
     // Runners start the program on their command line and wait for it.
     Interpreter {
         names: &["uv", "poetry", "pipenv", "pdm", "rye", "hatch"],
-        letters: ShortOptions { with_value: "pCPe", runs: "m", ..NONE },
+        letters: ShortOptions { with_value: "pCPe", runs: "m", flags: Some("Unqsv"), ..NONE },
         with_value: &[
             "--with", "--with-editable", "--with-requirements", "--python", "--project", "--directory",
             "--extra", "--group", "--only-group", "--package", "--env-file", "--env", "--index",
@@ -127,7 +129,7 @@ const INTERPRETERS: &[Interpreter] = &[
     },
     Interpreter {
         names: &["npx", "bunx", "uvx"],
-        letters: ShortOptions { with_value: "p", inline: "c", ..NONE },
+        letters: ShortOptions { with_value: "p", inline: "c", flags: Some("nqvy"), ..NONE },
         with_value: &["--package", "--from", "--with", "--python"],
         runs: &[], inline: &["--call"], before: &[],
     },
@@ -136,6 +138,8 @@ const INTERPRETERS: &[Interpreter] = &[
 /// What follows the options in a word.
 enum Next<'a> {
     Options,
+    /// The next word may be the value of an option that is not in the tables.
+    Unknown,
     Value,
     Program(Option<&'a str>),
     Inline,
@@ -157,6 +161,9 @@ impl ShortOptions {
             if self.joined.contains(letter) {
                 break;
             }
+            if self.flags.is_some_and(|flags| !flags.contains(letter)) {
+                return Next::Unknown;
+            }
         }
         Next::Options
     }
@@ -176,6 +183,7 @@ impl Interpreter {
             let may_be_value = std::mem::take(&mut is_after_unknown);
             match self.read(word) {
                 Next::Options => is_after_unknown = may_take_value(word),
+                Next::Unknown => is_after_unknown = true,
                 // This may be the option's value, and thus a secret. If it is the program instead, the
                 // following words are its arguments. From here on, only what looks like a script is safe.
                 Next::Program(Some(what))
