@@ -36,6 +36,7 @@ mod receivers;
 mod regions;
 mod resent;
 mod retention;
+mod secrets;
 mod secure;
 mod services;
 mod slow;

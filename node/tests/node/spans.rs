@@ -1,4 +1,4 @@
-//! Spans come back as they were sent, and join the requests that agents observe.
+//! Spans without secrets come back as they were sent, and join the requests that agents observe.
 
 use std::{
     collections::BTreeMap,
@@ -40,7 +40,10 @@ fn value() -> impl Strategy<Value = AnyValue> {
     let scalar = prop_oneof![
         text().prop_map(Value::StringValue),
         any::<bool>().prop_map(Value::BoolValue),
-        any::<i64>().prop_map(Value::IntValue),
+        // A number of this length can be a card's, which is redacted.
+        any::<i64>()
+            .prop_filter("a card", |it| !(14..=16).contains(&it.to_string().len()))
+            .prop_map(Value::IntValue),
         any::<f64>().prop_map(Value::DoubleValue),
         prop::sample::select(edges).prop_map(Value::DoubleValue),
         vec(any::<u8>(), 0..5).prop_map(Value::BytesValue),
