@@ -464,10 +464,9 @@ fn check(config: &Config) -> anyhow::Result<()> {
         |url: &str| url.parse::<reqwest::Url>().is_ok_and(|url| url.scheme().starts_with("http"));
     ensure!(http.public_url.as_deref().is_none_or(is_web_url), "http.public_url must be an http(s):// URL");
     check_origins(&receivers.allowed_origins)?;
-    redaction.check()?;
     proxy_login.check(http.tokens_file.is_some())?;
     login::check(config)?;
-    cluster.check()?;
+    cluster.check().and_then(|()| redaction.check())?;
     tls::check(config)?;
     join::check(config)?;
     check_query(query, store)?;
