@@ -85,6 +85,7 @@ const PURE: &[&str] = &[
     "crates/plugin-host/src/",
     "crates/promql/src/",
     "crates/query/src/",
+    "crates/redact/src/",
     "crates/schema/src/",
     "crates/template/src/",
     "crates/protocols/src/",

@@ -91,7 +91,7 @@ fn report(Diagnosis { findings, services, notes, .. }: &Diagnosis, url: &str, is
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, UNIX_EPOCH};
+    use std::time::Duration;
 
     use serde_json::json;
 
