@@ -1,5 +1,7 @@
 //! Starts a node of this release on the data of each earlier release. No rows or tag values may be lost.
 
+mod whole_node;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};

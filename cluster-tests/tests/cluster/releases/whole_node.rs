@@ -1,0 +1,61 @@
+//! Opens the whole data directory of a released node, including its store, and repeats what that node was
+//! asked. Each `fixtures/format-N` has the directory and the answers, and never changes.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use metaflow_cluster_tests::fixture;
+use metaflow_schema::retention::Signal;
+use metaflow_testkit::{Node, binary, eventually};
+use serde_json::Value;
+
+#[tokio::test]
+async fn a_node_of_format_1_gives_the_same_answers() -> Result<()> {
+    let (dir, fixture) =
+        (tempfile::tempdir()?, Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-1"));
+    fixture::unpack(&fixture.join("node.tar.gz"), dir.path())?;
+    std::fs::rename(dir.path().join("node"), dir.path().join("data"))?;
+    let retention = Signal::ALL.map(|signal| format!("retention.{} = '3650d'\n", signal.name())).concat();
+    let mut node = Node::start_with(dir.path(), &retention).await?;
+    let answers: Vec<(Vec<Value>, Value)> =
+        serde_json::from_slice(&std::fs::read(fixture.join("answers.json"))?)?;
+    ensure!(answers.len() > 20, "only {} answers were recorded", answers.len());
+    for (question, expected) in answers {
+        eventually(&format!("{question:?} to return {expected}"), async || {
+            let answer = answer(&node, &question).await?;
+            ensure!(answer == expected, "{answer}");
+            Ok(())
+        })
+        .await;
+    }
+    node.terminate().await
+}
+
+/// A question is its kind, a text, and the kind's arguments.
+async fn answer(node: &Node, question: &[Value]) -> Result<Value> {
+    let words =
+        Vec::from_iter(question.iter().map(|it| it.as_str().map_or_else(|| it.to_string(), String::from)));
+    Ok(match &Vec::from_iter(words.iter().map(String::as_str))[..] {
+        ["sql", sql] => node.sql("", sql).await?.into(),
+        ["promql", query, time] => instant_values(node, "prometheus", query, time).await?,
+        ["logql", query, time] => instant_values(node, "loki", query, time).await?,
+        ["get", part, path] => node.get(path).await?.to_string().contains(part).into(),
+        ["contains", part, arguments @ ..] => {
+            let mut command = tokio::process::Command::new(binary("metaflow"));
+            let output = command.args(arguments).env("METAFLOW_URL", node.http_url()).output().await?;
+            String::from_utf8(output.stdout)?.contains(part).into()
+        }
+        _ => bail!("unknown question"),
+    })
+}
+
+/// The values of an instant query, rounded to six decimals.
+async fn instant_values(node: &Node, api: &str, query: &str, time: &str) -> Result<Value> {
+    let request = node.http_builder()?.build()?.post(format!("{}/{api}/api/v1/query", node.http_url()));
+    let body: Value = request.form(&[("query", query), ("time", time)]).send().await?.json().await?;
+    let value =
+        |series: &Value| Some((series["value"][1].as_str()?.parse::<f64>().ok()? * 1e6).round() / 1e6);
+    let values =
+        body["data"]["result"].as_array().and_then(|all| all.iter().map(value).collect::<Option<Value>>());
+    values.with_context(|| body.to_string())
+}
