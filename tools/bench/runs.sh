@@ -50,7 +50,8 @@ bench_java_agent() {
     cmd_build
     {
         printf '%s, commit %s\n\n' "$(describe_processor)" "$(git rev-parse --short HEAD)"
-        PATH=$DEBIAN_PATH:$PATH /usr/bin/python3 bench/java_agent.py "$CARGO_TARGET_DIR/release/metaflow-agent"
+        PATH=$DEBIAN_PATH:$PATH \
+            /usr/bin/python3 bench/java_agent.py "$CARGO_TARGET_DIR/release/metaflow-agent"
     } | tee bench/java_agent.txt || fail "java_agent" "see the output above"
 }
 

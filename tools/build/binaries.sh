@@ -14,7 +14,7 @@ build_quickly() {
     setup_build
     cmd_engine >"$CACHE/engine.log" 2>&1 &
     local fetching=$!
-    say "build (into $CARGO_TARGET_DIR; the first time, about nine minutes on two cores)"
+    say "build (into $CARGO_TARGET_DIR; the first time, about ten minutes on two cores)"
     (cd "$ROOT" && cargo build --locked -p metaflow-node -p metaflow-agent) ||
         fail "the build" "see the compiler output above; a full disk shows as 'No space left on device'"
     wait "$fetching" || { cat "$CACHE/engine.log" >&2; exit 1; }

@@ -151,8 +151,7 @@ async fn faults_in_spans_become_incidents_with_one_notification_each() {
         "tail-leaf: unknown",
     ];
     send_metrics(&node, start - 1_170..start, start).await;
-    node.process.wait_for_empty_wal(DETECTOR_TIMEOUT).await.unwrap();
-    node.process.end_warm_up().unwrap();
+    start_detector(&node, start).await;
     wait_for("a notification for each cause and for the objective", DETECTOR_TIMEOUT, async || {
         let end = now();
         if end >= sent + 10 {
@@ -196,6 +195,22 @@ async fn faults_in_spans_become_incidents_with_one_notification_each() {
     check_budget(&node, sent - onset).await;
     check_second_service_with_the_name(&node, id, sent, onset).await;
     node.terminate().await;
+}
+
+/// Waits only until the rollups have the backlog that was sent up to `end`, which the warm-up is for.
+async fn start_detector(node: &Node, end: u64) {
+    node.process.wait_for_empty_wal(DETECTOR_TIMEOUT).await.unwrap();
+    let closed = (end - 12) / 60 * 60;
+    let sql = format!(
+        "SELECT Sum(request) FROM application WHERE time >= {} AND time < {closed}",
+        end - SECONDS - 60
+    );
+    eventually("the rollups to have the backlog", async || {
+        let body = node.sql("", &sql).await.body;
+        if body["provisional_since"].is_null() { Ok(()) } else { Err(body) }
+    })
+    .await;
+    node.process.end_warm_up().unwrap();
 }
 
 /// That changes the display name of the first, but not its incident.

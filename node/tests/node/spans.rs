@@ -1,4 +1,4 @@
-//! Spans without secrets come back as they were sent, and join the requests that agents observe.
+//! Spans come back as they were sent, and join the requests that agents observe.
 
 use std::{
     collections::BTreeMap,
@@ -40,10 +40,7 @@ fn value() -> impl Strategy<Value = AnyValue> {
     let scalar = prop_oneof![
         text().prop_map(Value::StringValue),
         any::<bool>().prop_map(Value::BoolValue),
-        // A number of this length can be a card's, which is redacted.
-        any::<i64>()
-            .prop_filter("a card", |it| !(14..=16).contains(&it.to_string().len()))
-            .prop_map(Value::IntValue),
+        any::<i64>().prop_map(Value::IntValue),
         any::<f64>().prop_map(Value::DoubleValue),
         prop::sample::select(edges).prop_map(Value::DoubleValue),
         vec(any::<u8>(), 0..5).prop_map(Value::BytesValue),
@@ -191,8 +188,11 @@ async fn back_end() -> (String, Arc<Mutex<TracesData>>) {
 #[tokio::test]
 async fn arbitrary_spans_come_back_from_tempo_and_the_exporter_as_they_were_sent() {
     let (dir, (url, exported)) = (tempfile::tempdir().unwrap(), back_end().await);
-    let settings =
-        format!("[sinks]\nspans = ['store', 'out']\n[exporters.out]\nprotocol = 'otlp'\nurl = '{url}'");
+    // Arbitrary values can look like secrets.
+    let settings = format!(
+        "redaction.enabled = false\n[sinks]\nspans = ['store', 'out']\n[exporters.out]\nprotocol = 'otlp'\n\
+         url = '{url}'"
+    );
     let node = Node::start_with(dir.path(), &settings).await;
     let (runner, trace_id, span_ids) = Default::default();
     let mut generator =
