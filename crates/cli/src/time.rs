@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
+use metaflow_query::{format_time, parse_time};
+
 use crate::explore::query::local_timezone;
+
+/// A text that means another time here than in UTC has no offset.
+const OTHER_ZONE: &str = "Etc/GMT-1";
 
 /// A time, given as a duration before now or as a date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -10,6 +15,8 @@ pub(crate) enum Moment {
     Ago(Duration),
     /// In Unix seconds.
     At(u32),
+    /// What a clock in the user's time zone shows, as the Unix second at which it would in UTC.
+    Local(u32),
 }
 
 /// Parses a duration such as `1h 30m`.
@@ -26,14 +33,13 @@ fn has_ambiguous_unit(text: &str) -> bool {
 
 impl Moment {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        Self::parse_in(text, local_timezone().as_deref())
-    }
-
-    fn parse_in(text: &str, timezone: Option<&str>) -> Result<Self, String> {
-        // Tables show local times with a space. The form with a T is that of logs and JSON, which use UTC.
-        let timezone = timezone.filter(|_| !text.contains(['T', 't']));
-        if let Some(micros) = metaflow_query::parse_time(text, timezone) {
-            return Ok(Self::At(u32::try_from(micros.max(0) / 1_000_000).unwrap_or(u32::MAX)));
+        if text == "now" {
+            return Ok(Self::Ago(Duration::ZERO));
+        }
+        if let Some(micros) = parse_time(text, None) {
+            // Tables show local times with a space. The form with a T is that of logs, which use UTC.
+            let is_local = !text.contains(['T', 't']) && parse_time(text, Some(OTHER_ZONE)) != Some(micros);
+            return Ok(if is_local { Self::Local(to_seconds(micros)) } else { Self::At(to_seconds(micros)) });
         }
         parse_duration(text).map(Self::Ago).map_err(|error| match has_ambiguous_unit(text) {
             true => error,
@@ -50,15 +56,27 @@ impl Moment {
         match self {
             Self::Ago(ago) => now.saturating_sub(u32::try_from(ago.as_secs()).unwrap_or(u32::MAX)),
             Self::At(seconds) => seconds,
+            Self::Local(_) => self.in_zone(&local_timezone().unwrap_or_default()).seconds_at(now),
         }
     }
+
+    /// Reads a local time in this zone instead of the machine's. An unknown zone is UTC.
+    pub(crate) fn in_zone(self, timezone: &str) -> Self {
+        let Self::Local(shown) = self else { return self };
+        let text = format_time(i64::from(shown) * 1_000_000, None);
+        Self::At(text.and_then(|text| parse_time(&text, Some(timezone))).map_or(shown, to_seconds))
+    }
+}
+
+fn to_seconds(micros: i64) -> u32 {
+    u32::try_from(micros.max(0) / 1_000_000).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const NEW_YORK: Option<&str> = Some("America/New_York");
+    const NEW_YORK: &str = "America/New_York";
     /// 2027-01-08 19:17:04 UTC.
     const SECOND: u32 = 1_799_435_824;
 
@@ -75,10 +93,10 @@ mod tests {
             ("1799435824", SECOND),
             ("1799435824317", SECOND),
             ("30m", SECOND + 100 - 1_800),
-            ("0s", SECOND + 100),
+            ("now", SECOND + 100),
         ] {
             assert_eq!(
-                Moment::parse_in(text, NEW_YORK).unwrap().seconds_at(SECOND + 100),
+                Moment::parse(text).unwrap().in_zone(NEW_YORK).seconds_at(SECOND + 100),
                 expected,
                 "{text}"
             );
@@ -87,9 +105,9 @@ mod tests {
 
     #[test]
     fn printed_times_can_be_typed_back() {
-        let in_table = metaflow_query::format_time(i64::from(SECOND) * 1_000_000 + 250, NEW_YORK).unwrap();
+        let in_table = format_time(i64::from(SECOND) * 1_000_000 + 250, Some(NEW_YORK)).unwrap();
         for text in [in_table, metaflow_alerts::timestamp(SECOND)] {
-            assert_eq!(Moment::parse_in(&text, NEW_YORK), Ok(Moment::At(SECOND)), "{text}");
+            assert_eq!(Moment::parse(&text).unwrap().in_zone(NEW_YORK), Moment::At(SECOND), "{text}");
         }
     }
 
@@ -98,7 +116,7 @@ mod tests {
         for (text, cause) in
             [("30M", "ambiguous"), ("1h 30 M", "ambiguous"), ("15", "10m"), ("1/2/27", "10m")]
         {
-            assert!(Moment::parse_in(text, None).unwrap_err().contains(cause), "{text}");
+            assert!(Moment::parse(text).unwrap_err().contains(cause), "{text}");
         }
         assert_eq!(parse_duration("2months"), humantime::parse_duration("2M").map_err(|it| it.to_string()));
     }

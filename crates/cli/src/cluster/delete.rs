@@ -1,10 +1,12 @@
 //! `metaflow ctl delete`: deletes rows from every store server.
 
+use std::time::Duration;
+
 use metaflow_alerts::timestamp;
 use metaflow_api::endpoints as v1;
 use metaflow_api::stores::{DeleteRows, Deleted};
 
-use crate::{Client, Failure, print, time::Moment};
+use crate::{Client, Failure, arguments::TimeRange, print, time::Moment};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -29,7 +31,7 @@ pub struct Arguments {
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { signal, filter, all: _, since, until, dry_run } = arguments;
-    let (start, end) = (since.seconds(), until.seconds());
+    let (start, end) = TimeRange { since: Some(since), until: Some(until) }.seconds(Duration::ZERO)?;
     let request = DeleteRows { signal, filter, start, end, dry_run };
     let Deleted { matches, unit, note } = client.post(&v1::DELETE_ROWS, &request).await?;
     let what =

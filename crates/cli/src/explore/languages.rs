@@ -35,6 +35,12 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// Reads the local times of the range in this zone.
+    pub(crate) fn in_zone(self, timezone: &str) -> Self {
+        let [since, until] = [self.range.since, self.range.until].map(|it| Some(it?.in_zone(timezone)));
+        Self { range: TimeRange { since, until }, ..self }
+    }
+
     pub(crate) fn is_set(&self) -> bool {
         self.range.since.is_some()
             || self.range.until.is_some()

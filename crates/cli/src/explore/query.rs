@@ -42,6 +42,12 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     let Arguments { query, language, options, db, timezone, view } = arguments;
     let timezone = timezone.or_else(local_timezone).unwrap_or_default();
     if language != Language::Sql {
+        if !timezone.is_empty() && !metaflow_query::is_timezone(&timezone) {
+            return Err(Failure::Usage(format!(
+                "unknown time zone {timezone:?}: use a name such as Europe/Berlin"
+            )));
+        }
+        let options = options.in_zone(&timezone);
         let run =
             async |format| show(languages::run(client, language, &query, &options).await?, &timezone, format);
         return view.run(run).await;
