@@ -86,13 +86,21 @@ async fn check_encoded_cases(store: &Store) {
 }
 
 #[tokio::test]
+async fn trials_and_encoded_statements_return_the_expected_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    fill(&store).await;
+    check_cases(&store, None, &TRIAL_SETTINGS).await;
+    check_encoded_cases(&store).await;
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn queries_return_the_expected_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     fill(&store).await;
     check_cases(&store, None, &[]).await;
-    check_cases(&store, None, &TRIAL_SETTINGS).await;
-    check_encoded_cases(&store).await;
 
     let Statement { sql, columns, .. } =
         statement("SELECT * FROM l7_flow_log ORDER BY rrt DESC LIMIT 1", false);
