@@ -141,11 +141,8 @@ impl Control {
                 _ => Ok(()),
             };
         }
-        let next = self.path.with_extension("next");
         let text = toml::to_string(&SavedConfig { version, settings: settings.to_owned() })?;
-        fs::write(&next, text)
-            .and_then(|()| fs::rename(&next, &self.path))
-            .with_context(|| format!("failed to write {}", self.path.display()))
+        Ok(metaflow_files::replace(&self.path, text, metaflow_files::PRIVATE)?)
     }
 }
 

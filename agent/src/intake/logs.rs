@@ -8,8 +8,7 @@ mod journal;
 mod syslog;
 
 use std::{
-    fs::{self, File},
-    io::{self, Write as _},
+    fs, io,
     net::Ipv4Addr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -198,9 +197,5 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
 }
 
 fn replace(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let next = path.with_extension("next");
-    let mut file = File::create(&next)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_data()?;
-    fs::rename(next, path)
+    metaflow_files::replace(path, serde_json::to_vec(value)?, metaflow_files::PRIVATE)
 }

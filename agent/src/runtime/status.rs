@@ -93,7 +93,8 @@ impl Status {
         serde_json::to_string(self).context("failed to serialize the status as JSON")
     }
 
-    /// Replaces the file atomically, so that readers never see a partial status.
+    /// Replaces the file atomically, so that readers never see a partial status. It is not synced:
+    /// nothing depends on it after a crash, and a sync per second would keep the host's disk busy.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         let next = path.with_extension("next");
         fs::write(&next, self.to_json()?)

@@ -4,14 +4,14 @@
 //! The service's user owns that subdirectory, because renewals replace files in it.
 
 use std::{
-    fs::{self, DirBuilder, OpenOptions},
-    io::Write as _,
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf, absolute},
     process::Command,
 };
 
 use anyhow::{Context as _, Result, ensure};
+use metaflow_files::{PRIVATE, PUBLIC, replace};
 use toml::{Table, Value};
 
 use crate::authority::{Role, read};
@@ -76,7 +76,7 @@ impl Files {
     }
 
     pub fn write(&self, name: &str, text: &str) -> Result<()> {
-        replace(&self.own(name), text, 0o600)
+        Ok(replace(&self.own(name), text, PRIVATE)?)
     }
 
     pub fn write_identity(&self, ca: &str, key: &str, certificate: &str) -> Result<()> {
@@ -96,7 +96,7 @@ impl Files {
         if file.exists() {
             fs::copy(&file, &old).with_context(|| format!("failed to write {}", old.display()))?;
         }
-        replace(&file, text, 0o644)
+        Ok(replace(&file, text, PUBLIC)?)
     }
 
     /// Completes the join, and starts the packaged service if there is one. Returns what to tell the user.
@@ -124,25 +124,6 @@ pub fn merge(settings: &mut Table, new: Table) {
             (_, value) => drop(settings.insert(key, value)),
         }
     }
-}
-
-/// Replaces a file atomically, since a running program may read it at any time. An existing file keeps its
-/// owner and mode. It never writes through a link, which the directory's owner could have placed for root.
-pub fn replace(file: &Path, text: &str, mode: u32) -> Result<()> {
-    let new = file.with_added_extension("new");
-    let write = || {
-        // If a leftover cannot be removed, the next step fails.
-        fs::remove_file(&new).ok();
-        let mut out = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-        let old = fs::metadata(file).ok();
-        // The agent's umask would make its settings unreadable for its service.
-        out.set_permissions(fs::Permissions::from_mode(old.as_ref().map_or(mode, |it| it.mode() & 0o777)))?;
-        old.map(|it| fchown(&out, Some(it.uid()), Some(it.gid()))).transpose()?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&new, file)
-    };
-    write().with_context(|| format!("failed to write {}", file.display()))
 }
 
 pub(crate) fn addresses(nodes: &[Node]) -> String {

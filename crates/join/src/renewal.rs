@@ -9,11 +9,12 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
+use metaflow_files::{PRIVATE, replace};
 use metaflow_tls::http;
 
 use crate::authority::{Authority, Issued, now, read, signing_request};
 use crate::client::{build, post, url};
-use crate::files::{CA, KEY, NODES, addresses, replace};
+use crate::files::{CA, KEY, NODES, addresses};
 use crate::protocol::{RENEW_PATH, Renew, Renewed};
 
 /// Checks in a certificate's lifetime, so that many may fail before it expires.
@@ -60,7 +61,7 @@ async fn check(file: &Path, own_key: Option<&OwnKey>) -> Result<()> {
     };
     let Some(renewed) = renewed else { return Ok(()) };
     ensure!(Issued::parse(&renewed)?.subject == issued.subject, "the new certificate has other names");
-    replace(file, &renewed, 0o600)?;
+    replace(file, &renewed, PRIVATE)?;
     tracing::info!(file = %file.display(), "renewed the certificate");
     Ok(())
 }
@@ -76,7 +77,7 @@ async fn ask_nodes(file: &Path, request: &Renew, is_due: bool) -> Result<Option<
             Ok(Renewed { certificate, nodes }) => {
                 let current = addresses(&nodes);
                 if current != known && !current.is_empty() {
-                    replace(&list, &current, 0o600)?;
+                    replace(&list, &current, PRIVATE)?;
                 }
                 if certificate.is_some() || !is_due {
                     return Ok(certificate);

@@ -19,7 +19,7 @@ use futures::{Stream, StreamExt as _};
 use metaflow_actors::metadata::records::settings::SettingsMap;
 use metaflow_api::admin::{self, Scope, TokenSource};
 use metaflow_api::session::Role;
-use metaflow_join::{authority, files, protocol};
+use metaflow_join::{authority, protocol};
 use metaflow_quota::Principal;
 use metaflow_tls::{Error, Reloading};
 use serde::{Deserialize, Serialize};
@@ -442,7 +442,7 @@ fn add(
         text.trim_end(),
         names.join(", ")
     );
-    files::replace(file, &text, 0o600)?;
+    metaflow_files::replace(file, text, metaflow_files::PRIVATE)?;
     Ok(token)
 }
 

@@ -186,7 +186,7 @@ fn create(Init { node, ca_certificate, ca_key, expires_in: _ }: &Init, files: &F
     let nodes = [addresses(address)];
     node.write(files, own, settings, &nodes, Some(&ca_key))?;
     let admin = tokens::create(&files.own(TOKENS), "cluster-admin", &[Scope::Admin])?;
-    files::replace(&files.shared(ADMIN_TOKEN), &admin, 0o600)?;
+    metaflow_files::replace(&files.shared(ADMIN_TOKEN), admin, metaflow_files::PRIVATE)?;
     files.finish(&nodes, &node_command(files))
 }
 

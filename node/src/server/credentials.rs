@@ -66,7 +66,7 @@ fn own_secret(dir: &DataDir) -> anyhow::Result<Secret> {
     let file = dir.path.join("session-secret");
     if !file.exists() {
         let secret = secrets::generate().context("failed to get random bytes from the system")?;
-        metaflow_join::files::replace(&file, &secret, 0o600)?;
+        metaflow_files::replace(&file, secret, metaflow_files::PRIVATE)?;
     }
     Ok(Secret::load(file)?)
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, Read as _, Write as _},
+    io::{Read as _, Write as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
@@ -74,7 +74,7 @@ impl DataDir {
     pub(super) fn set_restoring(&self, is_restoring: bool) -> anyhow::Result<()> {
         let marker = self.path.join(RESTORE_MARKER);
         let changed = if is_restoring { fs::write(&marker, "") } else { fs::remove_file(&marker) };
-        let synced = changed.and_then(|()| File::open(&self.path)?.sync_all());
+        let synced = changed.and_then(|()| metaflow_files::sync_directory(&marker));
         synced.with_context(|| format!("failed to update {}", marker.display()))
     }
 
@@ -109,20 +109,11 @@ pub(super) fn pin_shard(directory: &Path, number: u32) -> anyhow::Result<u32> {
     let path = directory.join("shard-number");
     let pin = || {
         if !path.try_exists()? {
-            write_atomically(&path, &number.to_string())?;
+            metaflow_files::replace(&path, number.to_string(), metaflow_files::PRIVATE)?;
         }
         anyhow::Ok(fs::read_to_string(&path)?.trim().parse()?)
     };
     pin().with_context(|| format!("failed to access {}", path.display()))
-}
-
-/// Replaces a small file durably. After a crash, it has either the old or the new text.
-pub(super) fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    fs::write(&temporary, text)?;
-    File::open(&temporary)?.sync_all()?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 #[cfg(test)]

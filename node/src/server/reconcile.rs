@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::data_dir::{DataDir, write_atomically};
+use super::data_dir::DataDir;
 use super::pipeline::{insert_names, random};
 use crate::clock;
 use crate::cluster::fleet::Fleet;
@@ -73,7 +73,8 @@ impl KnownStore {
     async fn save(&mut self, found: Fingerprint) -> anyhow::Result<()> {
         if self.fingerprint.as_ref() != Some(&found) {
             let (file, text) = (self.file.clone(), format!("{} {}\n", found.id, found.damage.unwrap_or(0)));
-            let written = spawn_blocking(move || write_atomically(&file, &text)).await?;
+            let written =
+                spawn_blocking(move || metaflow_files::replace(&file, text, metaflow_files::PRIVATE)).await?;
             written.with_context(|| format!("failed to write {}", self.file.display()))?;
             self.fingerprint = Some(found);
         }

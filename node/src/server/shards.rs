@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep},
 };
 
-use super::data_dir::{DataDir, pin_shard, write_atomically};
+use super::data_dir::{DataDir, pin_shard};
 use super::{reconcile, resources, start::STORE_RETRY_INTERVAL};
 use crate::cluster::{fleet::Fleet, membership::Membership};
 use crate::config::Config;
@@ -132,7 +132,7 @@ impl Follower {
         self.membership.set_store(&self.store.topology());
         if let Some(text) = self.store.save_topology().filter(|text| self.saved.as_ref() != Some(text)) {
             let (file, copy) = (self.file.clone(), text.clone());
-            match spawn_blocking(move || write_atomically(&file, &copy))
+            match spawn_blocking(move || metaflow_files::replace(&file, copy, metaflow_files::PRIVATE))
                 .await
                 .unwrap_or_else(|it| Err(it.into()))
             {

@@ -83,15 +83,5 @@ pub(super) fn write_proof(path: &Path, proof: &[u8]) -> io::Result<()> {
 }
 
 pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    let next = path.with_extension("next");
-    let mut file = File::create(&next)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&next, path)?;
-    sync_directory(path)
-}
-
-/// Makes a created or renamed file durable.
-pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    metaflow_files::replace(path, content, metaflow_files::PRIVATE)
 }

@@ -1,16 +1,9 @@
 //! The agent's key: random bytes that nodes derive its identity from. Whoever has them can write as this
 //! agent, so the file is private to the agent's user.
 
-use std::{
-    fmt, fs,
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
-    path::Path,
-};
+use std::{fmt, fs, io, path::Path};
 
 use metaflow_wire::AGENT_KEY_BYTES;
-
-use super::identity::sync_directory;
 
 const FILE: &str = "agent-key";
 
@@ -34,15 +27,7 @@ impl Key {
     pub(super) fn generate(data_dir: &Path) -> io::Result<Self> {
         let random = ring::rand::generate(&ring::rand::SystemRandom::new());
         let key = Self(random.map_err(|_| io::Error::other("failed to get random bytes"))?.expose());
-        let path = data_dir.join(FILE);
-        let next = path.with_extension("next");
-        // A leftover file would keep its mode. If it cannot be removed, `create_new` reports that.
-        fs::remove_file(&next).ok();
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
-        file.write_all(&key.0)?;
-        file.sync_all()?;
-        fs::rename(&next, &path)?;
-        sync_directory(&path)?;
+        metaflow_files::replace(&data_dir.join(FILE), key.0, metaflow_files::PRIVATE)?;
         Ok(key)
     }
 

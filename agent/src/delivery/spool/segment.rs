@@ -9,7 +9,6 @@ use std::{
 };
 
 use super::{
-    identity::sync_directory,
     pending::{self, Pending},
     record::{self, MARK, SEGMENT_HEADER, Scan, SegmentHeader},
 };
@@ -48,7 +47,7 @@ impl Segment {
         let made = file
             .write_all_at(&record::encode_segment_header(header), 0)
             .and_then(|()| file.sync_all())
-            .and_then(|()| sync_directory(&path));
+            .and_then(|()| metaflow_files::sync_directory(&path));
         if let Err(error) = made {
             // Remove the incomplete file, because creation is retried repeatedly on a full disk.
             fs::remove_file(&path).ok();

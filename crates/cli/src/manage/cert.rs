@@ -12,8 +12,8 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use metaflow_files::{PRIVATE, PUBLIC, replace};
 use metaflow_join::authority::{Authority, Role, Subject, generate_key, signing_request};
-use metaflow_join::files::replace;
 
 use crate::clock;
 use crate::{Failure, print_local_result};
@@ -73,8 +73,8 @@ fn bootstrap(arguments: &Bootstrap, now: u32) -> anyhow::Result<String> {
     for leaf in &leaves {
         let (key, lifetime) = (generate_key()?, Duration::from_secs(u64::from(*days) * 86_400));
         let certificate = authority.issue(leaf, &signing_request(&key)?, now.into(), lifetime)?;
-        replace(&path(directory, leaf.name(), "key"), &key, 0o600)?;
-        replace(&path(directory, leaf.name(), "crt"), &certificate, 0o644)?;
+        replace(&path(directory, leaf.name(), "key"), &key, PRIVATE)?;
+        replace(&path(directory, leaf.name(), "crt"), &certificate, PUBLIC)?;
     }
     Ok(report(directory, &leaves))
 }
@@ -101,8 +101,8 @@ fn authority(directory: &Path, now: i64) -> anyhow::Result<Authority> {
     );
     if !key.exists() {
         let [new_certificate, new_key] = Authority::generate(now)?;
-        replace(&key, &new_key, 0o600)?;
-        replace(&certificate, &new_certificate, 0o644)?;
+        replace(&key, &new_key, PRIVATE)?;
+        replace(&certificate, &new_certificate, PUBLIC)?;
     }
     Authority::load(&certificate, &key)
 }

@@ -4,11 +4,7 @@
 //! are persisted in the data directory, because they must survive restarts and clock resets. The generation
 //! is at least the current time in seconds, so it also increases if the disk is new or restored.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write as _},
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
 /// How many seconds crashes are remembered for, and how many at most.
 const CRASH_WINDOW_SECONDS: u32 = 600;
@@ -70,19 +66,10 @@ fn read(file: &Path) -> io::Result<Record> {
 }
 
 fn write(file: &Path, record: &Record) -> io::Result<()> {
-    let new = file.with_extension("new");
-    let mut written = File::create(&new)?;
-    writeln!(written, "{}", record.generation.unwrap_or(0))?;
-    writeln!(written, "{}", if record.running { "running" } else { "left" })?;
-    for crash in &record.crashes {
-        writeln!(written, "{crash}")?;
-    }
-    written.sync_all()?;
-    fs::rename(&new, file)?;
-    match file.parent() {
-        Some(directory) => File::open(directory)?.sync_all(),
-        None => Ok(()),
-    }
+    let state = if record.running { "running" } else { "left" };
+    let mut lines = vec![record.generation.unwrap_or(0).to_string(), state.to_owned()];
+    lines.extend(record.crashes.iter().map(ToString::to_string));
+    metaflow_files::replace(file, lines.join("\n") + "\n", metaflow_files::PRIVATE)
 }
 
 #[cfg(test)]
