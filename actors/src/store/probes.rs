@@ -193,7 +193,9 @@ impl Store {
         let remote = topology.remote([url]);
         let sql = match distributed(sql, &remote) {
             // A system table. For others, this form would cost twice as much.
-            same if same == sql => format!("SELECT * FROM remote({remote}, database = view({sql}))"),
+            same if same == sql => {
+                format!("SELECT * FROM {}", remote.call(&format!("database = view({sql})")))
+            }
             rewritten => rewritten,
         };
         let mut settings = connection_settings();

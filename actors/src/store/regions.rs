@@ -80,13 +80,13 @@ impl Topology {
             let Some(all) = &all else { return sql.to_owned() };
             distributed_by_table(sql, |database, name| {
                 if RESOURCES.split_once('.') == Some((database, name)) {
-                    return of_resources.as_deref();
+                    return of_resources.as_ref();
                 }
                 // Every shard summarizes its own samples.
                 let is_summary = [SUMMARIES.name, DAYS.name].contains(&name);
                 let is_regional = database == MANIFEST.database && !is_summary
                     || SHARED_NAMES.split_once('.') == Some((database, name));
-                if is_regional && !first_shards.is_empty() { of_regions.as_deref() } else { Some(all) }
+                if is_regional && !first_shards.is_empty() { of_regions.as_ref() } else { Some(all) }
             })
         }
     }

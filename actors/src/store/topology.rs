@@ -14,6 +14,7 @@ use std::{
 };
 
 use metaflow_engine::regions::{self, Shard};
+use metaflow_query::Remote;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -335,8 +336,12 @@ impl Topology {
         route
     }
 
-    /// The leading arguments with which the table function `remote` reads these servers.
-    pub(super) fn remote<'a>(&self, urls: impl IntoIterator<Item = &'a String>) -> String {
+    /// How one server reads these others.
+    pub(super) fn remote<'a>(&self, urls: impl IntoIterator<Item = &'a String>) -> Remote {
+        let urls = Vec::from_iter(urls);
+        // A relay encrypts what its engine sends. A table function has one protocol for all its servers, so
+        // it must not be the weaker one.
+        let is_secure = !self.is_relayed && urls.iter().any(|url| url.starts_with("https://"));
         let host = |url: &String| {
             if self.is_relayed {
                 return regions::host(url);
@@ -347,7 +352,7 @@ impl Topology {
             let has_port = |(_, port): &(&str, &str)| port.bytes().all(|byte| byte.is_ascii_digit());
             authority.rsplit_once(':').filter(has_port).map_or(authority, |(host, _)| host).replace('\'', "")
         };
-        regions::servers(urls.into_iter().map(host))
+        Remote { servers: regions::servers(urls.into_iter().map(host)), is_secure }
     }
 
     /// Adopts a member's entry if it is newer than the known one.

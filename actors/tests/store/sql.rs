@@ -6,8 +6,8 @@ use metaflow_actors::{querier::TRIAL_SETTINGS, store::Store};
 use metaflow_engine::regions;
 use metaflow_engine::supervisor::{Config, Engine, Peering};
 use metaflow_query::{
-    Compiled, DISTRIBUTED_SETTINGS, Error, Request, Statement, StoreState, Value, compile, compile_with,
-    distributed, rollup::Progress,
+    Compiled, DISTRIBUTED_SETTINGS, Error, Remote, Request, Statement, StoreState, Value, compile,
+    compile_with, distributed, rollup::Progress,
 };
 
 use crate::kit::{self, NEW_YEAR};
@@ -46,7 +46,7 @@ async fn fill(store: &Store) {
 }
 
 /// Checks all cases, either on the local tables or on these servers.
-async fn check_cases(store: &Store, servers: Option<&str>, more: &[(&'static str, &str)]) {
+async fn check_cases(store: &Store, servers: Option<&Remote>, more: &[(&'static str, &str)]) {
     let mut failures = vec![];
     for case in CASES.trim_end().split("\n\n").filter(|case| !case.starts_with('#')) {
         let mut parts = case.split("\n=> ");
@@ -124,7 +124,7 @@ async fn queries_return_the_expected_rows() {
 /// the settings for reading them.
 pub(crate) async fn one_of_two_shards(
     dir: &std::path::Path,
-) -> (Engine, Store, String, Vec<(&'static str, &'static str)>) {
+) -> (Engine, Store, Remote, Vec<(&'static str, &'static str)>) {
     let [own, other] = ["http://eu", "http://us"];
     let peering = Some(Peering { url: own.to_owned(), tunnel_port: 1 });
     let engine = Engine::start(Config { peering, ..kit::config(dir) }).await.unwrap();
@@ -132,7 +132,8 @@ pub(crate) async fn one_of_two_shards(
     store.migrate().await.unwrap();
     let settings = DISTRIBUTED_SETTINGS.into_iter().filter(|(name, _)| *name != "skip_unavailable_shards");
     let settings = settings.chain([("skip_unavailable_shards", "1")]).collect();
-    (engine, store, regions::servers([own, other].map(regions::host)), settings)
+    let servers = Remote { servers: regions::servers([own, other].map(regions::host)), is_secure: false };
+    (engine, store, servers, settings)
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ pub use id_set::{IdSet, Ids};
 pub use plan::latest::{Look, Narrowed};
 pub use preflight::{Preflight, PreflightResults};
 pub use render::Regexes;
-pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed, distributed_by_table};
+pub use render::distributed::{DISTRIBUTED_SETTINGS, Remote, distributed, distributed_by_table};
 pub use selection::Selection;
 pub use sql::export::{Export, Format};
 pub use sql::{compile, compile_with};

@@ -85,6 +85,18 @@ fn resources_are_read_from_other_shards_unless_a_complete_server_has_their_copy(
 }
 
 #[test]
+fn servers_with_an_https_url_are_read_over_tls() {
+    let call = |is_relayed, urls: &[&str]| {
+        let urls = Vec::from_iter(urls.iter().map(|url| (*url).to_owned()));
+        Topology { is_relayed, ..Topology::default() }.remote(&urls).call("t")
+    };
+    assert_eq!(call(false, &[A]), "remote(shards, addresses_expr = 'a', t)");
+    assert_eq!(call(false, &[A, "https://b:8443"]), "remoteSecure(shards, addresses_expr = 'a,b', t)");
+    // The engine's connection ends at its own relay, which encrypts it.
+    assert!(call(true, &["https://b:8443"]).starts_with("remote("));
+}
+
+#[test]
 fn a_gap_is_forgotten_only_if_the_repair_came_after_it() {
     for (repaired, missing) in [(100, &["eu", "us"][..]), (110, &["us"])] {
         let (mut topology, mut source) = (topology(), state(B, B, "eu", &[A]));

@@ -17,20 +17,36 @@ pub const DISTRIBUTED_SETTINGS: [(&str, &str); 3] = [
     ("max_distributed_depth", "32"),
 ];
 
-/// Rewrites a statement from this crate to read `servers`, the leading arguments of the table function
-/// `remote`. The target of an `INSERT`, and parts that were rewritten before, stay as they are.
-pub fn distributed(sql: &str, servers: &str) -> String {
+/// Servers that a table function reads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Remote {
+    /// The function's leading arguments, with the credentials and addresses.
+    pub servers: String,
+    /// Whether ClickHouse connects to them with TLS.
+    pub is_secure: bool,
+}
+
+impl Remote {
+    /// The table function, with the arguments that say what it reads.
+    pub fn call(&self, arguments: &str) -> String {
+        format!("{}({}, {arguments})", if self.is_secure { "remoteSecure" } else { "remote" }, self.servers)
+    }
+}
+
+/// Rewrites a statement from this crate to read `servers`. The target of an `INSERT`, and parts that were
+/// rewritten before, stay as they are.
+pub fn distributed(sql: &str, servers: &Remote) -> String {
     distributed_by_table(sql, |_, _| Some(servers))
 }
 
 /// Like [`distributed`], with the servers for each database and table. A table without any is read locally.
-pub fn distributed_by_table<'a>(sql: &str, servers_of: impl Fn(&str, &str) -> Option<&'a str>) -> String {
+pub fn distributed_by_table<'a>(sql: &str, servers_of: impl Fn(&str, &str) -> Option<&'a Remote>) -> String {
     let (mut out, mut rest) = (String::with_capacity(2 * sql.len()), sql);
     while !rest.is_empty() {
         if let Some((database, name, after)) = table(rest).filter(|_| !out.ends_with("INSERT INTO ")) {
             match servers_of(database, name) {
                 Some(servers) => {
-                    out.push_str(&format!("remote({servers}, database = '{database}', table = '{name}')"))
+                    out.push_str(&servers.call(&format!("database = '{database}', table = '{name}'")))
                 }
                 None => out.push_str(&rest[..rest.len() - after.len()]),
             }
@@ -116,6 +132,10 @@ mod tests {
     use super::*;
     use crate::{Compiled, Request, compile};
 
+    fn remote(servers: &str) -> Remote {
+        Remote { servers: servers.to_owned(), is_secure: false }
+    }
+
     #[test]
     fn tables_are_replaced_but_literals_are_not() {
         let sql = concat!(
@@ -129,9 +149,9 @@ mod tests {
             )
             .replace("flow_tag.resources", "remote(c, database = 'flow_tag', table = 'resources')")
             .replace("IN (SELECT", "GLOBAL IN (SELECT DISTINCT");
-        assert_eq!(distributed(sql, "c"), expected);
+        assert_eq!(distributed(sql, &remote("c")), expected);
         let insert = format!("INSERT INTO flow_tag.resources {expected}");
-        assert_eq!(distributed(&insert, "other"), insert);
+        assert_eq!(distributed(&insert, &remote("other")), insert);
     }
 
     #[test]
@@ -141,8 +161,8 @@ mod tests {
             ("x IN (SELECT ')' LIMIT 2)", "x GLOBAL IN (SELECT ')' LIMIT 2)"),
             ("JOIN (SELECT x IN (1))", "JOIN (SELECT x IN (1))"),
         ] {
-            assert_eq!(distributed(sql, "c"), expected);
-            assert_eq!(distributed(expected, "c"), expected);
+            assert_eq!(distributed(sql, &remote("c")), expected);
+            assert_eq!(distributed(expected, &remote("c")), expected);
         }
     }
 
@@ -156,7 +176,7 @@ mod tests {
             "SHOW TAG pod VALUES FROM l7_flow_log",
         ] {
             let Ok(Compiled::Select(statement)) = compile(query, &request) else { panic!("{query}") };
-            let sql = distributed(&statement.sql, "c");
+            let sql = distributed(&statement.sql, &remote("c"));
             assert!(TABLES.iter().all(|table| !sql.contains(&format!("{}.", table.database))), "{sql}");
         }
     }
