@@ -372,8 +372,8 @@ impl Default for Ingest {
 impl Default for Receivers {
     fn default() -> Self {
         Self {
-            series_max: 2_000_000,
-            sender_series_max: 1_000_000,
+            series_max: 14_000_000,
+            sender_series_max: 10_000_000,
             sender_rate_max: Size(16 * MIB),
             decoders: non_zero(2),
             allowed_origins: vec![],

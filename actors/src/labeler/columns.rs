@@ -18,7 +18,7 @@ use metaflow_schema::{
 use metaflow_wire::{BATCH_ELEMENTS_MAX, Columns, from_zigzag};
 
 use super::{Error, Malformed};
-use crate::metadata::ids::{IdResolver, Service};
+use crate::metadata::ids::{IdResolver, Service, Source};
 
 /// The latest Unix time that the partition key can represent.
 const SECONDS_MAX: u64 = u32::MAX as u64;
@@ -204,13 +204,22 @@ impl BatchColumns {
         Ok(texts)
     }
 
-    /// Returns a function from a row to its service. The columns are validated later, with the row's sides.
-    fn services(&self) -> impl Fn(usize) -> Service + Copy {
+    /// Returns a function from a row to its source. The columns are validated separately.
+    fn sources<'a>(&'a self, columns: &[&'static Column]) -> impl Fn(usize) -> Source<'a> + Copy + use<'a> {
         let [ips, ports] = [SERVER_IP, SERVER_PORT].map(|field| Numbers(self.columns.cells_of(field)));
+        let named = columns.iter().find(|column| matches!(column.role, Role::Dictionary(Kind::AppService)));
+        let names = named.and_then(|column| column.field).map(|field| self.columns.cells_of(field));
+        let names = Numbers(names.unwrap_or_default());
+        let is_reported = self.has_origins();
         move |row| {
-            let Ok(port @ 1..) = u16::try_from(ports.at(row)) else { return Service::default() };
+            if is_reported {
+                return Source::Reported(self.string(names.at(row)));
+            }
+            let Ok(port @ 1..) = u16::try_from(ports.at(row)) else {
+                return Source::Observed(Service::default());
+            };
             let ip = self.addresses().get(ips.at(row) as usize).and_then(|ip| ip_cell_from_bytes(ip));
-            Service { ip: ip.unwrap_or_default(), port }
+            Source::Observed(Service { ip: ip.unwrap_or_default(), port })
         }
     }
 
@@ -241,12 +250,12 @@ impl BatchColumns {
             }
             positions.push((indexes, position));
         }
-        let service = self.services();
+        let source = self.sources(columns);
         let uses = positions.iter().flat_map(|(indexes, position)| {
             indexes
                 .iter()
                 .enumerate()
-                .map(move |(row, index)| (position[*index as usize] as usize, service(row)))
+                .map(move |(row, index)| (position[*index as usize] as usize, source(row)))
         });
         let ids = names.ids_in_rows(&wanted, uses).map_err(Error::IdResolver)?;
         let of_column = |(indexes, position): (&[u64], Vec<u32>)| {

@@ -11,6 +11,17 @@ pub struct Service {
     pub port: u16,
 }
 
+/// Whose allowance a new tag value counts toward.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source<'a> {
+    /// A server that an agent observes.
+    Observed(Service),
+    /// The service that third-party telemetry names.
+    Reported(&'a str),
+    /// The sender of third-party telemetry, for the names of its services and instances.
+    Sender,
+}
+
 /// Resolves tag values to IDs.
 pub trait IdResolver {
     type Error;
@@ -19,12 +30,12 @@ pub trait IdResolver {
     /// returns.
     fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Self::Error>;
 
-    /// Like [`Self::ids`], for values in rows. `uses` yields a position in `wanted` and the row's service for
+    /// Like [`Self::ids`], for values in rows. `uses` yields a position in `wanted` and the row's source for
     /// every occurrence of a value, and is only read if some value is new.
-    fn ids_in_rows(
+    fn ids_in_rows<'s>(
         &self,
         wanted: &[(Kind, &str)],
-        _uses: impl Iterator<Item = (usize, Service)>,
+        _uses: impl Iterator<Item = (usize, Source<'s>)>,
     ) -> Result<Vec<u32>, Self::Error> {
         self.ids(wanted)
     }

@@ -80,7 +80,7 @@ impl Sink {
         let policy = Policy { redaction: &config.redaction, key: &key };
         let arrival =
             Arrival { protocol: from.protocol, sender: from.address, now_ns: now.cast_signed() * 1_000 };
-        let Converted { outputs, accepted, rejected } =
+        let Converted { outputs, accepted, rejected, tag_values: _ } =
             self.intake.convert_from(batch, arrival, &Principal::named(from.name), from.process, policy)?;
         let (batches, receipts): (Vec<_>, Vec<_>) =
             outputs.into_iter().map(|Output { batch, receipt }| (batch, receipt)).unzip();

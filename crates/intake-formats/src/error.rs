@@ -71,24 +71,38 @@ impl Reason {
 /// Counts of rejected items (samples, data points, lines, log records or spans), with one example per reason.
 /// It displays as the message for the sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rejected(BTreeMap<Reason, (u64, String)>);
+pub struct Rejected {
+    items: BTreeMap<Reason, (u64, String)>,
+    /// A limit that applied to items which were stored all the same. Only OTLP's responses can carry it.
+    pub warning: Option<String>,
+}
 
 impl Rejected {
     /// Counts `items`. `example` names the field or item, and is called only for the first of a reason.
     pub fn add(&mut self, reason: Reason, items: u64, example: impl FnOnce() -> String) {
         if items > 0 {
-            self.0.entry(reason).or_insert_with(|| (0, excerpt(&example()))).0 += items;
+            self.items.entry(reason).or_insert_with(|| (0, excerpt(&example()))).0 += items;
         }
     }
 
     pub fn merge(&mut self, other: Self) {
-        for (reason, (items, example)) in other.0 {
+        self.warning = self.warning.take().or(other.warning);
+        for (reason, (items, example)) in other.items {
             self.add(reason, items, || example);
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.items.is_empty()
+    }
+
+    /// The message of a partial success.
+    pub(crate) fn message(&self) -> Option<String> {
+        let rejections = (!self.is_empty()).then(|| self.to_string());
+        rejections
+            .into_iter()
+            .chain(self.warning.clone())
+            .reduce(|first, second| format!("{first}; {second}"))
     }
 
     pub fn total(&self) -> u64 {
@@ -96,14 +110,14 @@ impl Rejected {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (Reason, u64)> + '_ {
-        self.0.iter().map(|(reason, (items, _))| (*reason, *items))
+        self.items.iter().map(|(reason, (items, _))| (*reason, *items))
     }
 }
 
 impl fmt::Display for Rejected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "rejected {} of the items", self.total())?;
-        for (reason, (items, example)) in &self.0 {
+        for (reason, (items, example)) in &self.items {
             write!(f, "; {}: {items} ({example})", reason.name())?;
         }
         Ok(())

@@ -223,25 +223,18 @@ impl Response {
 
 /// The export response, which has the same field numbers for all signals.
 pub(crate) fn otlp_response(rejected: &Rejected) -> Vec<u8> {
-    if rejected.is_empty() {
-        return Vec::new();
-    }
-    bytes_field(
-        1,
-        &[varint_field(1, rejected.total()), bytes_field(2, rejected.to_string().as_bytes())].concat(),
-    )
+    let Some(message) = rejected.message() else { return Vec::new() };
+    bytes_field(1, &[varint_field(1, rejected.total()), bytes_field(2, message.as_bytes())].concat())
 }
 
 fn otlp_json_response(signal: Signal, rejected: &Rejected) -> String {
-    if rejected.is_empty() {
-        return "{}".to_owned();
-    }
+    let Some(message) = rejected.message() else { return "{}".to_owned() };
     let key = match signal {
         Signal::Metrics => "rejectedDataPoints",
         Signal::Logs => "rejectedLogRecords",
         Signal::Traces => "rejectedSpans",
     };
-    let (total, message) = (rejected.total(), json_string(&rejected.to_string()));
+    let (total, message) = (rejected.total(), json_string(&message));
     format!(r#"{{"partialSuccess":{{"{key}":"{total}","errorMessage":{message}}}}}"#)
 }
 

@@ -35,6 +35,7 @@ use metaflow_quota::Principal;
 use metaflow_redact::Redaction;
 use metaflow_schema::{
     Table,
+    enums::Kind,
     retention::Retention,
     tables::{LOGS, SERIES},
 };
@@ -90,6 +91,15 @@ pub struct Converted {
     pub outputs: Vec<Output>,
     pub accepted: Counts,
     pub rejected: Rejected,
+    /// The distinct tag values of the spans' requests, which a node limits for each service.
+    pub tag_values: Vec<TagValue>,
+}
+
+#[derive(Debug)]
+pub struct TagValue {
+    pub kind: Kind,
+    pub value: String,
+    pub service: String,
 }
 
 #[derive(Debug)]

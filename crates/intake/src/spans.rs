@@ -14,14 +14,14 @@ use std::{
 use foldhash::{HashMap, HashSet};
 use metaflow_intake_formats::{Group, Labels, ResourceDetails, Scope, Span};
 use metaflow_schema::{
-    enums::{L7Type, ObservationPoint, SignalSource, SpanKind, SpanRole},
+    enums::{Kind, L7Type, ObservationPoint, SignalSource, SpanKind, SpanRole},
     origin::SpanNames,
     tables::{L7_FLOW_LOG, SPANS},
 };
 use metaflow_wire::{BatchBuilder, Layout, Map, layout, set_row};
 
 use crate::{
-    Conversion,
+    Conversion, TagValue,
     batches::Batches,
     exceptions::Exception,
     fingerprint, lock,
@@ -92,6 +92,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
         let shared_bytes = origins.with_peer(&PeerName::default()).len()
             + group.resource.bytes()
             + group.resource_details.bytes();
+        let mut tag_values = HashSet::default();
         for span in &group.spans {
             // Checked first, because JSON can take many times the memory.
             if !conversion.fits(nested::bytes_min(span), "a span") {
@@ -125,6 +126,11 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             if matches!(request.role, SpanRole::None | SpanRole::Call) {
                 continue;
             }
+            tag_values.extend([
+                (Kind::Endpoint, request.endpoint.clone()),
+                (Kind::RequestDomain, request.domain.clone()),
+                (Kind::RequestType, column(request.operation)),
+            ]);
             if let Some(row) = begin_row(conversion, &mut requests, key, second, bytes) {
                 set_row!(row, { flow_id: key, app_service_id: &*service, origin: origin });
                 // Tells apart the requests on one connection, as sequence numbers do for agents.
@@ -133,6 +139,12 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             }
         }
         metrics.end_source(&service, &mut origins);
+        let owned = |(kind, value): (Kind, Cow<'_, str>)| TagValue {
+            kind,
+            value: value.into_owned(),
+            service: service.to_string(),
+        };
+        conversion.result.tag_values.extend(tag_values.into_iter().map(owned));
     }
     conversion.result.outputs.extend(spans.finish().chain(requests.finish()).chain(metrics.finish()));
 }

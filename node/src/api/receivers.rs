@@ -22,12 +22,12 @@ use std::{
 };
 
 use metaflow_actors::ingester::{self, AckReceiver, Acks, BatchStatus, Ingester};
-use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::metadata::dictionary::{Dictionary, LimitScope, OTHER};
 use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::Store;
-use metaflow_intake::{Arrival, Converted, Intake, Output, Policy};
+use metaflow_intake::{Arrival, Converted, Intake, Output, Policy, TagValue};
 use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
 use metaflow_intake_server::{Backend, Refusal};
 use metaflow_quota::{Lease, Pool, Principal, RateLimiter};
@@ -192,11 +192,12 @@ impl Backend for Receivers {
                 converted
             };
             let converted = spawn_blocking(convert).await.map_err(|_| FAILED)?;
-            let Converted { outputs, accepted, rejected } =
+            let Converted { outputs, accepted, mut rejected, tag_values } =
                 converted.inspect_err(|error| this.metrics.offenses.record(&principal, error.reason()))?;
             rejected.iter().for_each(|(reason, _)| this.metrics.offenses.record(&principal, reason.name()));
             let (mut pending, commits) = (Vec::with_capacity(outputs.len()), this.commits_for(&principal));
             let submitting = async {
+                rejected.warning = this.admit(&principal, tag_values).await?;
                 for Output { batch, receipt } in outputs {
                     let waiting = commits.map(|commits| commits.hasten(batch.table));
                     pending.push((this.submit(&principal, batch).await?, receipt, waiting));
@@ -229,6 +230,28 @@ impl Receivers {
         let key = self.secret.sign(Purpose::Redaction, &[]);
         let policy = Policy { redaction: &self.redaction, key: key.as_ref() };
         self.intake.convert_from(batch, arrival, principal, None, policy)
+    }
+
+    /// Applies the limits on new tag values while the sender can still be told. Returns the warning for it.
+    async fn admit(&self, principal: &Principal, values: Vec<TagValue>) -> Result<Option<String>, Refusal> {
+        if values.is_empty() {
+            return Ok(None);
+        }
+        let (dictionary, agent_id) = (self.pipeline.dictionary.clone(), self.agent_id(principal).await?);
+        let admit = move || {
+            let wanted = Vec::from_iter(values.iter().map(|new| (new.kind, &*new.value, &*new.service)));
+            // After an error, the labeler allocates the IDs, for which it can wait.
+            let refused = dictionary.for_rows(agent_id, clock::seconds() / 60).admit(&wanted).ok()??;
+            let TagValue { kind, value, service } = &values[refused];
+            Some(format!(
+                "the spans are stored, but new {} values such as {value:?} of the service {service:?} \
+                 count as {OTHER}: the limit is {} an hour for a service, and {} for a sender",
+                kind.name(),
+                LimitScope::Reported(0).limit(),
+                LimitScope::Sender.limit(),
+            ))
+        };
+        spawn_blocking(admit).await.map_err(|_| FAILED)
     }
 
     /// Hands a batch to the ingester.

@@ -114,6 +114,21 @@ async fn a_reader_leaves_slots_to_others_and_its_queries_can_be_killed() {
     assert!(status == 400 && text.contains("too large in total"), "{text}");
 }
 
+/// Server spans of one service, each with an endpoint of its own.
+fn spans(service: &str, count: usize) -> Value {
+    let time = format!("{}000000000", now());
+    let span = |number| {
+        json!({
+            "traceId": format!("{:016x}{number:016x}", service.len()), "spanId": format!("{number:016x}"),
+            "name": format!("{service} {number}"), "kind": 2,
+            "startTimeUnixNano": time, "endTimeUnixNano": time,
+        })
+    };
+    let resource = json!({ "attributes": [{ "key": "service.name", "value": { "stringValue": service } }] });
+    let spans = Vec::from_iter((1..=count).map(span));
+    json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [{ "spans": spans }] }] })
+}
+
 #[tokio::test]
 async fn a_sender_leaves_names_series_and_memory_to_others() {
     let dir = tempfile::tempdir().unwrap();
@@ -127,7 +142,12 @@ async fn a_sender_leaves_names_series_and_memory_to_others() {
         .await;
     };
     assert_eq!(it.push(&it.greedy, (0..1_100).map(|number| format!("s{number}")), "a").await.0, 204);
-    expect("SELECT count(*) FROM logs", json!([[1100]])).await;
+    expect("SELECT count(*), UniqExact(auto_service) FROM logs", json!([[1100, 1100]])).await;
+    let (status, text) = send(it.post(&it.greedy, "/v1/traces").json(&spans("scanned", 1_010))).await;
+    assert!(status == 200 && text.contains("scanned") && text.contains("the limit is 1000"), "{text}");
+    assert_eq!(send(it.post(&it.greedy, "/v1/traces").json(&spans("cart", 10))).await, (200, "{}".into()));
+    let others = "SELECT auto_service, count(*) FROM l7_flow_log WHERE endpoint = '(other)' GROUP BY 1";
+    expect(others, json!([["scanned", 10]])).await;
     assert_eq!(it.push(&it.modest, ["shop".to_owned()], "b").await.0, 204);
     expect("SELECT auto_service, agent FROM logs WHERE body = 'b'", json!([["shop", "node-1/token:modest"]]))
         .await;

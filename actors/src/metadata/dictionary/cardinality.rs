@@ -11,6 +11,9 @@
 //! All other values become [`OTHER`]. One-off values can therefore fill at most half of a kind, and a value
 //! in real use gets an ID within minutes, even in the service being scanned.
 //!
+//! A collector stands for a whole fleet, so third-party telemetry is limited by the service that it names,
+//! and by a larger total for its sender.
+//!
 //! This state is lost on restart, which at worst admits another hour's worth of values.
 
 #[cfg(test)]
@@ -18,19 +21,19 @@ mod tests;
 
 use std::{
     collections::HashMap,
-    hash::{DefaultHasher, Hash as _, Hasher as _},
+    hash::{DefaultHasher, Hash, Hasher as _},
     sync::{Mutex, MutexGuard, PoisonError, atomic::Ordering},
 };
 
 use metaflow_schema::enums::Kind;
 
 use super::{Dictionary, Error, OTHER, is_limited, truncated};
-use crate::metadata::ids::{IdResolver, Service};
+use crate::metadata::ids::{IdResolver, Service, Source};
 
 /// A scope that exceeded its limit gets only this fraction of it in the next hour. Otherwise one scanner
 /// would fill half of a kind before its first values are garbage-collected.
 const REPEAT_DIVISOR: u32 = 10;
-/// Maximum counters (about 16 MiB). Further services count only toward their agent's limit.
+/// Maximum counters (about 24 MiB). Further services count only toward their agent's or sender's limit.
 const COUNTERS_MAX: usize = 200_000;
 /// Minutes before a value counts as recurring. A single request appears in both the per-second rows and the
 /// per-minute rows, which arrive a minute or two later.
@@ -42,7 +45,7 @@ const REJECTED_SLOTS: usize = 1 << 18;
 /// The low bits of a rejected-value slot hold the minute; the rest hold the value's hash.
 const MINUTE_BITS: u64 = (1 << 27) - 1;
 
-/// The rows of one agent that share a limit. A new value counts toward all three scopes of its row, so a
+/// The rows of one agent that share a limit. A new value counts toward all scopes of its row, so a
 /// scanner gains little from more addresses or ports, and on one port it cannot exhaust the agent's limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LimitScope {
@@ -50,31 +53,46 @@ pub enum LimitScope {
     /// All services with this port.
     Port(u16),
     Agent,
+    /// A service of third-party telemetry, by a hash of its name.
+    Reported(u64),
+    /// All third-party telemetry.
+    Sender,
     /// The values that exceeded one of the other limits, and then recurred.
     Recurring,
 }
 
 impl LimitScope {
     /// Narrowest first.
-    fn of(service: Service) -> [Self; 3] {
-        [Self::Service(service), Self::Port(service.port), Self::Agent]
+    fn of(source: Source<'_>) -> impl Iterator<Item = Self> + use<> {
+        let scopes = match source {
+            Source::Observed(service) => {
+                [Some(Self::Service(service)), Some(Self::Port(service.port)), Some(Self::Agent)]
+            }
+            Source::Reported(name) => [Some(Self::Reported(hash_of(name))), Some(Self::Sender), None],
+            Source::Sender => [Some(Self::Sender), None, None],
+        };
+        scopes.into_iter().flatten()
     }
 
     /// New values allowed per kind and hour. Even a newly added service rarely has this many.
     pub fn limit(self) -> u32 {
         match self {
-            Self::Service(_) => 1_000,
+            Self::Service(_) | Self::Reported(_) => 1_000,
             Self::Port(_) => 3_000,
             Self::Agent | Self::Recurring => 10_000,
+            // The first hour of 2,500 services, with their endpoints and those that they call.
+            Self::Sender => 100_000,
         }
     }
 }
 
 /// A limit that turned values into [`OTHER`] within the last hour.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LimitReached {
     pub agent_id: u32,
     pub scope: LimitScope,
+    /// The name of a [`LimitScope::Reported`] service.
+    pub service: Option<Box<str>>,
     pub kind: Kind,
     /// Values that were replaced, counted once per batch.
     pub rejected: u64,
@@ -103,6 +121,8 @@ struct Counter {
     used: u32,
     rejected: u64,
     last_rejected_minute: u32,
+    /// See [`LimitReached::service`].
+    service: Option<Box<str>>,
 }
 
 impl Counter {
@@ -130,18 +150,18 @@ impl Usage {
         });
     }
 
-    /// The narrowest of a service's scopes whose limit is used up.
-    fn exhausted(&self, agent_id: u32, kind: Kind, service: Service) -> Option<LimitScope> {
-        LimitScope::of(service).into_iter().find(|scope| {
+    /// The narrowest of a source's scopes whose limit is used up.
+    fn exhausted(&self, agent_id: u32, kind: Kind, source: Source<'_>) -> Option<LimitScope> {
+        LimitScope::of(source).find(|scope| {
             self.counters.get(&(agent_id, kind, *scope)).is_some_and(|counter| counter.used >= scope.limit())
         })
     }
 
-    /// Adds `values` to the usage of a service's scopes.
-    fn charge(&mut self, agent_id: u32, kind: Kind, service: Service, values: i32) {
-        for scope in LimitScope::of(service) {
+    /// Adds `values` to the usage of a source's scopes.
+    fn charge(&mut self, agent_id: u32, kind: Kind, source: Source<'_>, values: i32) {
+        for scope in LimitScope::of(source) {
             let key = (agent_id, kind, scope);
-            if scope == LimitScope::Agent
+            if matches!(scope, LimitScope::Agent | LimitScope::Sender)
                 || self.counters.len() < COUNTERS_MAX
                 || self.counters.contains_key(&key)
             {
@@ -151,11 +171,14 @@ impl Usage {
         }
     }
 
-    fn record_rejection(&mut self, agent_id: u32, kind: Kind, service: Service, minute: u32) {
-        let scope = self.exhausted(agent_id, kind, service);
+    fn record_rejection(&mut self, agent_id: u32, kind: Kind, source: Source<'_>, minute: u32) {
+        let scope = self.exhausted(agent_id, kind, source);
         if let Some(counter) = scope.and_then(|scope| self.counters.get_mut(&(agent_id, kind, scope))) {
             counter.rejected += 1;
             counter.last_rejected_minute = minute;
+            if let (Some(LimitScope::Reported(_)), Source::Reported(name)) = (scope, source) {
+                counter.service.get_or_insert_with(|| truncated(name).into());
+            }
         }
     }
 
@@ -173,9 +196,7 @@ impl Usage {
     /// Whether a value was first seen long enough ago to count as recurring. Records the first sighting.
     fn is_recurring(&mut self, kind: Kind, name: &str, minute: u32) -> bool {
         self.rejected.resize(REJECTED_SLOTS, 0);
-        let mut hasher = DefaultHasher::new();
-        (kind as u8, name).hash(&mut hasher);
-        let hash = hasher.finish();
+        let hash = hash_of((kind as u8, name));
         let entry = &mut self.rejected[hash as usize % REJECTED_SLOTS];
         // The clock may have been set back.
         let age = minute.abs_diff((*entry & MINUTE_BITS) as u32);
@@ -187,6 +208,12 @@ impl Usage {
         }
         false
     }
+}
+
+fn hash_of(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// A view of the dictionary that applies the cardinality limits to one agent's rows.
@@ -210,6 +237,7 @@ impl Dictionary {
             .map(|(&(agent_id, kind, scope), counter)| LimitReached {
                 agent_id,
                 scope,
+                service: counter.service.clone(),
                 kind,
                 rejected: counter.rejected,
             })
@@ -220,9 +248,24 @@ impl Dictionary {
 }
 
 impl LimitedDictionary<'_> {
+    /// Gives IDs to values of third-party telemetry ahead of their rows, each with the name of its service.
+    /// Returns the position of the first that is over a limit. Blocks like [`Dictionary::ids`].
+    pub fn admit(&self, values: &[(Kind, &str, &str)]) -> Result<Option<usize>, Error> {
+        let wanted = Vec::from_iter(values.iter().map(|&(kind, value, _)| (kind, value)));
+        let uses = values.iter().map(|&(_, _, service)| Source::Reported(service)).enumerate();
+        let ids = self.ids_in_rows(&wanted, uses)?;
+        Ok(wanted.iter().zip(ids).position(|(&(kind, value), id)| {
+            value != OTHER && self.dictionary.lookup(kind, OTHER) == Some(id)
+        }))
+    }
+
     /// Replaces the values over the limit with [`OTHER`], and returns what was charged for the others. `uses`
     /// is sorted. A value in the rows of several services is admitted if any of them is within its limits.
-    fn restrict(&self, wanted: &mut [(Kind, &str)], uses: &[(usize, Service)]) -> Vec<(Kind, Service)> {
+    fn restrict<'s>(
+        &self,
+        wanted: &mut [(Kind, &str)],
+        uses: &[(usize, Source<'s>)],
+    ) -> Vec<(Kind, Source<'s>)> {
         let Self { dictionary: Dictionary { inner }, agent_id, minute } = *self;
         let mut usage = inner.cardinality.lock();
         usage.advance_to(minute);
@@ -235,19 +278,19 @@ impl LimitedDictionary<'_> {
                 let names = shard.ids.read().unwrap_or_else(PoisonError::into_inner).len();
                 (inner.config.names_max / 2).saturating_sub(names)
             });
-            let services = || uses.iter().map(|(_, service)| *service);
+            let sources = || uses.iter().map(|(_, source)| *source);
             if *capacity > 0
-                && let Some(service) =
-                    services().find(|service| usage.exhausted(agent_id, kind, *service).is_none())
+                && let Some(source) =
+                    sources().find(|source| usage.exhausted(agent_id, kind, *source).is_none())
             {
                 *capacity -= 1;
-                usage.charge(agent_id, kind, service, 1);
-                charged.push((kind, service));
+                usage.charge(agent_id, kind, source, 1);
+                charged.push((kind, source));
             } else if !usage.is_recurring(kind, truncated(name).as_ref(), minute)
                 || !usage.admit_recurring(agent_id, kind, minute)
             {
                 shard.overflowed.fetch_add(1, Ordering::Relaxed);
-                services().for_each(|service| usage.record_rejection(agent_id, kind, service, minute));
+                sources().for_each(|source| usage.record_rejection(agent_id, kind, source, minute));
                 *name = OTHER;
             }
         }
@@ -259,13 +302,13 @@ impl IdResolver for LimitedDictionary<'_> {
     type Error = Error;
 
     fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Error> {
-        self.ids_in_rows(wanted, (0..wanted.len()).map(|at| (at, Service::default())))
+        self.ids_in_rows(wanted, (0..wanted.len()).map(|at| (at, Source::Sender)))
     }
 
-    fn ids_in_rows(
+    fn ids_in_rows<'s>(
         &self,
         wanted: &[(Kind, &str)],
-        uses: impl Iterator<Item = (usize, Service)>,
+        uses: impl Iterator<Item = (usize, Source<'s>)>,
     ) -> Result<Vec<u32>, Error> {
         let (ids, missing) = self.dictionary.known(wanted);
         if missing.is_empty() {
@@ -281,7 +324,7 @@ impl IdResolver for LimitedDictionary<'_> {
         // Rows that must wait for IDs are retried, and must not be charged each time.
         self.dictionary.ids(&wanted).inspect_err(|_| {
             let mut usage = self.dictionary.inner.cardinality.lock();
-            charged.into_iter().for_each(|(kind, service)| usage.charge(self.agent_id, kind, service, -1));
+            charged.into_iter().for_each(|(kind, source)| usage.charge(self.agent_id, kind, source, -1));
         })
     }
 

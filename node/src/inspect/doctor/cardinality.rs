@@ -21,12 +21,20 @@ pub(super) async fn limits(dictionary: &Dictionary, controller: &Controller) -> 
     }
     let agents = controller.agents().await.unwrap_or_default();
     let mut named = Vec::new();
-    for &LimitReached { agent_id, scope, kind, rejected } in reached.iter().take(LIMITS_NAMED_MAX) {
-        let source = match agents.iter().find(|agent| agent.agent_id == agent_id) {
+    for LimitReached { agent_id, scope, service, kind, rejected } in reached.iter().take(LIMITS_NAMED_MAX) {
+        let source = match agents.iter().find(|agent| agent.agent_id == *agent_id) {
             Some(agent) => {
-                format!("{}, seen by {}", describe(scope, agent_id, dictionary, controller).await, agent.host)
+                format!(
+                    "{}, seen by {}",
+                    describe(*scope, *agent_id, dictionary, controller).await,
+                    agent.host
+                )
             }
-            None => format!("data sent to {}", producer(agent_id, dictionary.clone()).await),
+            None => format!("data sent to {}", producer(*agent_id, dictionary.clone()).await),
+        };
+        let source = match service {
+            Some(service) => format!("the service {service:?} in {source}"),
+            None => source,
         };
         named.push(format!("{source}: {rejected} {} values became {OTHER}", kind.name()));
     }
@@ -52,6 +60,7 @@ async fn describe(
 ) -> String {
     let service = match scope {
         LimitScope::Agent | LimitScope::Recurring => return "all services together".to_owned(),
+        LimitScope::Reported(_) | LimitScope::Sender => return "third-party telemetry".to_owned(),
         LimitScope::Port(port) => return format!("all services on port {port}"),
         LimitScope::Service(service) if service.port == 0 => return "Unix sockets and profiles".to_owned(),
         LimitScope::Service(service) => service,

@@ -17,7 +17,11 @@ fn open(names_max: usize) -> Dictionary {
 
 fn ids_for(dictionary: &Dictionary, agent_id: u32, minute: u32, names: &[String]) -> Vec<u32> {
     let wanted: Vec<_> = names.iter().map(|name| (KIND, name.as_str())).collect();
-    dictionary.for_rows(agent_id, minute).ids(&wanted).unwrap()
+    dictionary.for_rows(agent_id, minute).ids_in_rows(&wanted, observed(names.len())).unwrap()
+}
+
+fn observed(values: usize) -> impl Iterator<Item = (usize, Source<'static>)> {
+    (0..values).map(|at| (at, Source::Observed(Service::default())))
 }
 
 fn names(of: &str, count: usize) -> Vec<String> {
@@ -95,8 +99,10 @@ fn service(host: u32, port: u16) -> Service {
 fn admitted(dictionary: &Dictionary, minute: u32, kind: Kind, service: Service, count: usize) -> usize {
     let names = names(&format!("{minute}/{:x}/{}/", u128::from_be_bytes(service.ip), service.port), count);
     let wanted: Vec<_> = names.iter().map(|name| (kind, name.as_str())).collect();
-    let ids =
-        dictionary.for_rows(1, minute).ids_in_rows(&wanted, (0..count).map(|at| (at, service))).unwrap();
+    let ids = dictionary
+        .for_rows(1, minute)
+        .ids_in_rows(&wanted, (0..count).map(|at| (at, Source::Observed(service))))
+        .unwrap();
     let other = dictionary.lookup(kind, OTHER);
     ids.into_iter().filter(|id| Some(*id) != other).count()
 }
@@ -114,14 +120,14 @@ fn scanned_service_does_not_affect_other_services_or_kinds() {
     ] {
         assert_eq!(admitted(&dictionary, 1, kind, service, 900), 900, "{kind:?} of {service:?}");
     }
-    let shared = [(0, scanned), (0, service(1, 81))].into_iter();
+    let shared = [scanned, service(1, 81)].map(|service| (0, Source::Observed(service))).into_iter();
     dictionary.for_rows(1, 1).ids_in_rows(&[(KIND, "/refund")], shared).unwrap();
     assert!(dictionary.lookup(KIND, "/refund").is_some(), "the scanner guessed another service's endpoint");
 
     let scope = LimitScope::Service(scanned);
     assert_eq!(
         dictionary.limits_reached(60),
-        [LimitReached { agent_id: 1, scope, kind: KIND, rejected: 19_000 }]
+        [LimitReached { agent_id: 1, scope, service: None, kind: KIND, rejected: 19_000 }]
     );
     assert_eq!(dictionary.limits_reached(61), []);
 }
@@ -149,9 +155,9 @@ fn retried_rows_are_charged_once() {
     let used = names("/shop/", 600);
     let wanted: Vec<_> = used.iter().map(|name| (KIND, name.as_str())).collect();
     dictionary.suspend(true);
-    assert!(dictionary.for_rows(1, 0).ids(&wanted).is_err());
+    assert!(dictionary.for_rows(1, 0).ids_in_rows(&wanted, observed(600)).is_err());
     dictionary.suspend(false);
-    dictionary.for_rows(1, 0).ids(&wanted).unwrap();
+    dictionary.for_rows(1, 0).ids_in_rows(&wanted, observed(600)).unwrap();
     assert_eq!(dictionary.lookup(KIND, OTHER), None);
 }
 
@@ -159,8 +165,31 @@ fn retried_rows_are_charged_once() {
 fn counters_are_bounded() {
     let mut usage = Usage::default();
     for host in 0..COUNTERS_MAX as u32 + 1_000 {
-        usage.charge(1, KIND, service(host, 80), 1);
+        usage.charge(1, KIND, Source::Observed(service(host, 80)), 1);
     }
     assert_eq!(usage.counters.len(), COUNTERS_MAX);
-    assert!(usage.exhausted(1, KIND, service(u32::MAX, 81)).is_some(), "the agent's limit still applies");
+    assert!(
+        usage.exhausted(1, KIND, Source::Observed(service(u32::MAX, 81))).is_some(),
+        "the agent's limit still applies"
+    );
+}
+
+#[test]
+fn one_sender_names_a_large_fleet_beside_a_scanned_service() {
+    let dictionary = open(1_000_000);
+    let limited = dictionary.for_rows(1, 0);
+    let admit = |services: &[String], endpoints: &[String]| {
+        let values = endpoints.iter().zip(services.iter().cycle());
+        let values = values.map(|(endpoint, service)| (KIND, endpoint.as_str(), service.as_str()));
+        limited.admit(&Vec::from_iter(values)).unwrap()
+    };
+    assert_eq!(admit(&["front".to_owned()], &names("/guess/", 5_000)), Some(1_000));
+    assert_eq!(admit(&names("service-", 2_500), &names("/shop/", 25_000)), None);
+    let instances = names("pod-", 25_000);
+    limited.ids(&Vec::from_iter(instances.iter().map(|name| (Kind::AppInstance, name.as_str())))).unwrap();
+    assert_eq!(dictionary.lookup(Kind::AppInstance, OTHER), None);
+    let [reached] = &dictionary.limits_reached(0)[..] else { panic!("only one service was scanned") };
+    assert_eq!((reached.service.as_deref(), reached.rejected), (Some("front"), 4_000));
+
+    assert_eq!(admit(&names("random-", 2_500), &names("/random/", 75_000)), Some(74_000));
 }
