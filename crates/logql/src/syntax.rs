@@ -2,8 +2,7 @@
 
 pub(crate) mod metric;
 
-use metaflow_query::QUERY_BYTES_MAX;
-use metaflow_query::language::{Error, Matcher, Regex, Scanner};
+use metaflow_query::language::{Error, Matcher, Regex, Scanner, check_length};
 
 use crate::{
     pipeline::{
@@ -47,9 +46,7 @@ impl LogQuery {
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
-        if text.len() > QUERY_BYTES_MAX {
-            return Err(Error::Invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes")));
-        }
+        check_length(text)?;
         let mut parser = Parser { scanner: Scanner::new(text), parts: 0 };
         let query = parser.log_query(false)?;
         match parser.scanner.peek() {

@@ -8,12 +8,10 @@ mod selector;
 
 use std::collections::BTreeSet;
 
-use metaflow_query::language::{Error, Labels, Matcher, NAME, Scanner, TIME_MS_MAX};
+use metaflow_query::language::{Error, Labels, Matcher, NAME, Scanner, TIME_MS_MAX, check_length};
 
 use function::{Function, Reducer};
 
-/// Maximum query length. Dashboard variables can expand to thousands of values.
-const QUERY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of steps after the first, as in Prometheus.
 const STEPS_MAX: i64 = 11_000;
 
@@ -174,9 +172,7 @@ impl Query {
     }
 
     fn parse_as(text: &str, steps: Steps, dialect: Dialect<'_>, is_logql: bool) -> Result<Self, Error> {
-        if text.len() > QUERY_BYTES_MAX {
-            return Err(Error::Invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes")));
-        }
+        check_length(text)?;
         let query = parser::parse(text, steps, dialect, is_logql)?;
         if !steps.is_instant() && matches!(query.root.kind, Kind::Text | Kind::Matrix) {
             let kind = query.root.kind.name();

@@ -17,6 +17,16 @@ pub use scanner::{DEPTH_MAX, Scanner};
 
 /// Times are limited to three million years around 1970, so that adding durations cannot overflow.
 pub const TIME_MS_MAX: i64 = 100_000_000_000_000_000;
+/// Maximum query length. A dashboard variable can expand to 25,000 pods.
+pub const TEXT_BYTES_MAX: usize = 1 << 20;
+
+/// Refuses a query that is too long.
+pub fn check_length(text: &str) -> Result<(), Error> {
+    if text.len() > TEXT_BYTES_MAX {
+        return Err(Error::Invalid(format!("the query is longer than {TEXT_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
 
 /// Why a query failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

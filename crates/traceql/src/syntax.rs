@@ -3,8 +3,7 @@
 mod expr;
 mod metrics;
 
-use metaflow_query::QUERY_BYTES_MAX;
-use metaflow_query::language::{Error, Scanner};
+use metaflow_query::language::{Error, Scanner, check_length};
 
 use crate::{
     expr::Expr,
@@ -44,9 +43,7 @@ struct Parser<'a> {
 }
 
 pub(crate) fn parse(text: &str) -> Result<Parsed, Error> {
-    if text.len() > QUERY_BYTES_MAX {
-        return Err(Error::Invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes")));
-    }
+    check_length(text)?;
     let mut parser = Parser { scanner: Scanner::new(text), fields: vec![], parts: 0, depth: 0 };
     let parsed = match parser.has_metrics() {
         true => Parsed::Metrics(parser.metrics()?),

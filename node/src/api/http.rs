@@ -46,8 +46,8 @@ pub(crate) use middleware::forward::handle_forwarded;
 pub(crate) use quotas::Quotas;
 pub(crate) use state::Services;
 
-/// Queries are limited to 64 KiB, and form encoding can triple that.
-const BODY_BYTES_MAX: usize = 3 * metaflow_query::QUERY_BYTES_MAX + 4096;
+/// The longest query, with room for form encoding.
+const BODY_BYTES_MAX: usize = 2 * metaflow_query::language::TEXT_BYTES_MAX;
 /// Timeout for a client to send its announced request.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The query endpoint without its trailing slash.

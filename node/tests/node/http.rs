@@ -50,7 +50,7 @@ async fn endpoints_respond_and_invalid_requests_get_clear_errors() {
     assert!(empty.rows().is_empty());
 
     let deep = format!("SELECT {}1{} FROM application", "(".repeat(5000), ")".repeat(5000));
-    let long = format!("SELECT '{}' FROM application", "x".repeat(70_000));
+    let long = format!("SELECT '{}' FROM application", "x".repeat(270_000));
     for (sql, part) in [
         ("SELECT nonsense FROM application", "nonsense"),
         ("SELECT * FROM url('http://127.0.0.1/')", "line 1"),

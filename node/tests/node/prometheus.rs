@@ -120,7 +120,11 @@ async fn check_whole_metrics(node: &Node, time: u64) {
 }
 
 async fn check_selectors(node: &Node, host: &str, time: u64) {
+    let pods =
+        Vec::from_iter((0..25_000).map(|pod| format!("checkout-worker-7d9f8b6c54-{pod:05}"))).join("|");
     for (selector, expected) in [
+        (&*format!(r#"huge{{pod=~"{pods}|web-42"}}"#), 3),
+        (&format!(r#"cpu{{metaflow_service=~"{pods}|redis-server"}}"#), 3),
         (r#"{__name__=~"cpu|huge|up"}"#, 21_004),
         (r#"huge{pod="web-42"}"#, 3),
         (r#"huge{pod=~"web-[0-9]{2}", code!~"2..|4.+"}"#, 90),

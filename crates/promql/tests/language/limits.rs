@@ -66,7 +66,7 @@ fn deep_queries_are_refused_before_the_stack_overflows() {
         query.evaluate(&memory(), 64 << 20).unwrap();
     }
     check(&format!("m[{}1]", "(".repeat(10_000)), "more than 128 levels deep");
-    check(&" ".repeat(70_000), "longer than 65536 bytes");
+    check(&" ".repeat(1_100_000), "longer than 1048576 bytes");
 }
 
 #[test]

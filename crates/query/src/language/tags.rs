@@ -37,6 +37,9 @@ pub const PREFIXES: [&str; 6] =
 /// A longer matcher is not compared with a tag, because the statement would repeat it several times.
 pub const MATCHER_BYTES_MAX: usize = 2 << 10;
 
+/// A longer list of values is compared by the node alone, because a statement has room for only a few.
+const LIST_BYTES_MAX: usize = 64 << 10;
+
 /// The matchers of a selector that may each take a regular expression from the statement's budget.
 pub const MATCHERS_MAX: usize = 16;
 
@@ -91,7 +94,7 @@ pub fn check_count(columns: usize) -> Result<(), Error> {
 pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     match &matcher.pattern {
         _ if matcher.accepts("") => None,
-        _ if matcher.is_negated => Some(Predicate::Exists(value)),
+        _ if matcher.is_negated || matcher.text.len() > LIST_BYTES_MAX => Some(Predicate::Exists(value)),
         Pattern::Equal => Some(value.equals(&matcher.text)),
         Pattern::OneOf(values) => Some(value.is_in(values)),
         Pattern::Regex(regex) => {
@@ -141,10 +144,10 @@ fn matches(regex: &str, size_max: usize, value: Expr) -> Option<Predicate> {
     fits.then(|| value.compare(Operator::Match, regex))
 }
 
-/// A condition on a string that holds if and only if `matcher` accepts it, unless its regular expression
-/// is too large.
+/// A condition on a string that holds if and only if `matcher` accepts it, unless its pattern is too large.
 pub fn exact(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     let condition = match (&matcher.pattern, matcher.text.as_str()) {
+        (_, text) if text.len() > LIST_BYTES_MAX => return None,
         (Pattern::Equal, text) => value.equals(text),
         (Pattern::OneOf(values), _) => value.is_in(values),
         (Pattern::Regex(_), ".*") => Predicate::constant(true),

@@ -286,7 +286,7 @@ fn excessive_nesting_is_rejected() {
         format!("SELECT byte FROM network WHERE {}", many("a IN (", 700)),
         format!("SELECT byte FROM network WHERE {}", many("/*", 30_000)),
         format!("SELECT byte{} FROM network", many(", byte", 5_000)),
-        format!("SELECT {} FROM network", "x".repeat(100_000)),
+        format!("SELECT {} FROM network", "x".repeat(300_000)),
         format!("SELECT 1{}", many(" UNION ALL SELECT 1", 490)),
         format!("SELECT 1 FROM network{}", many(", (SELECT 1)", 400)),
         format!("SELECT 1::int{}", many("[]", 700)),
