@@ -18,6 +18,9 @@ const FILE: &str = "remote.toml";
 /// Maximum pending keys reported to nodes; nobody would read more.
 const PENDING_MAX: usize = 16;
 
+/// No node has this version, so each sends its own.
+const UNKNOWN_VERSION: u64 = u64::MAX;
+
 /// A watch on the effective configuration.
 pub type ConfigWatch = watch::Receiver<Arc<Config>>;
 
@@ -57,21 +60,21 @@ impl Control {
     /// that need a restart.
     pub fn open(file: Config) -> Self {
         let path = file.data_dir.join(FILE);
-        let (config, status) =
-            match read(&path).and_then(|saved| Ok((overlay(&file, &saved.settings)?, saved.version))) {
-                Ok(((config, refused), version)) => {
-                    let status = audit(version, &file, &config, &refused);
-                    (config, status)
-                }
-                Err(error) => {
-                    let problem = format!("{error:#}");
-                    tracing::warn!(
-                        problem,
-                        "ignoring the saved remote configuration until a node sends it again"
-                    );
-                    (file.clone(), ConfigStatus { problem, ..ConfigStatus::default() })
-                }
-            };
+        let (config, status) = match read(&path)
+            .and_then(|saved| Ok((overlay(&file, &saved.settings)?, saved.version)))
+        {
+            Ok(((config, refused), version)) => {
+                let status = audit(version, &file, &config, &refused);
+                (config, status)
+            }
+            Err(error) => {
+                let problem = format!("{error:#}");
+                tracing::warn!(problem, "the saved remote configuration is invalid; waiting for a node's");
+                let valid = read(&path).ok().and_then(|saved| overlay_valid_part(&file, &saved.settings));
+                let config = valid.unwrap_or_else(|| Config { enabled: false, ..file.clone() });
+                (config, ConfigStatus { version: UNKNOWN_VERSION, problem, ..ConfigStatus::default() })
+            }
+        };
         let accepted = Arc::new(config);
         let (running, _) = watch::channel(Arc::clone(&accepted));
         Self { file, accepted, path, running, status }
@@ -115,6 +118,12 @@ impl Control {
                     problem = self.status.problem,
                     "rejected the configuration from the node"
                 );
+                // Its rules for redaction must not wait for an upgrade of the agent.
+                let running = Config::clone(&self.running.borrow());
+                self.running.send_replace(Arc::new(match overlay_valid_part(&self.file, settings) {
+                    Some(valid) => Config { redaction: valid.redaction, ..running },
+                    None => Config { enabled: false, ..running },
+                }));
                 return;
             }
         };
@@ -174,6 +183,10 @@ fn overlay(file: &Config, settings: &str) -> anyhow::Result<(Config, Vec<Refused
     Ok(RemoteConfig::parse(settings)?.over(file)?)
 }
 
+fn overlay_valid_part(file: &Config, settings: &str) -> Option<Config> {
+    Some(RemoteConfig::valid_part(settings)?.over(file).ok()?.0)
+}
+
 fn shortened(mut pending: Vec<String>) -> Vec<String> {
     pending.truncate(PENDING_MAX);
     pending
@@ -213,13 +226,29 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_file_does_not_prevent_startup() {
+    fn with_a_corrupt_file_the_agent_starts_but_captures_only_once_a_node_has_responded() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), "version = ").unwrap();
         let file = Config { data_dir: dir.path().to_owned(), ..Config::default() };
-        let control = Control::open(file.clone());
+        let mut control = Control::open(file.clone());
+        assert_eq!(**control.running().borrow(), Config { enabled: false, ..file.clone() });
+        assert!(control.status().problem.contains(FILE) && control.status().version != 0);
+        control.apply(0, "");
         assert_eq!(**control.running().borrow(), file);
-        assert!(control.status().problem.contains(FILE));
+    }
+
+    #[test]
+    fn rejected_settings_still_redact_or_else_stop_the_capture() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = Config { data_dir: directory.path().to_owned(), ..Config::default() };
+        let mut control = Control::open(file.clone());
+        let patterns = "redaction.patterns = ['secret']";
+        control.apply(1, &format!("{patterns}\nlimits.cpu_percent_max = 7\nlimits.newer = 1"));
+        assert_eq!(**control.running().borrow(), overlay(&file, patterns).unwrap().0);
+        control.apply(2, "redaction.newer = ['secret']");
+        assert!(!control.running().borrow().enabled && control.status().problem.contains("redaction.newer"));
+        control.apply(3, patterns);
+        assert!(control.running().borrow().enabled);
     }
 
     #[test]

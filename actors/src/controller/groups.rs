@@ -118,10 +118,14 @@ impl Groups {
         self.groups.iter()
     }
 
-    /// The groups whose current settings this release rejects and therefore ignores, with the reason.
-    pub fn ignored(&self) -> impl Iterator<Item = (&String, String)> {
-        self.iter().filter_map(|(name, group)| {
-            Some((name, RemoteConfig::parse(&group.version(group.current)?.settings).err()?.to_string()))
+    /// Why this release rejects some of a group's current settings, and what follows from that.
+    pub fn invalid_settings(&self, name: &str) -> Option<String> {
+        let group = self.group(name)?;
+        let text = &group.version(group.current)?.settings;
+        let error = RemoteConfig::parse(text).err()?;
+        Some(match RemoteConfig::valid_part(text) {
+            Some(_) => format!("only the valid settings apply: {error}"),
+            None => format!("the agents are off, because the settings for redaction are unknown: {error}"),
         })
     }
 
@@ -207,25 +211,23 @@ impl DesiredConfig {
 
 impl Link {
     fn new(name: &str, group: &Group) -> Self {
-        let remote = |number| {
+        let mut is_off = group.is_off;
+        let mut remote = |number| {
             let text = &group.version(number)?.settings;
             // The settings were validated when set, but possibly by a release that knows more keys than this
             // one.
-            match RemoteConfig::parse(text) {
-                Ok(remote) => Some(remote),
-                Err(error) => {
-                    tracing::warn!(group = name, version = number, %error, "ignoring invalid group settings");
-                    None
-                }
-            }
+            let remote = RemoteConfig::parse(text).map(Some).unwrap_or_else(|error| {
+                tracing::warn!(group = name, version = number, %error, "some group settings are invalid");
+                RemoteConfig::valid_part(text)
+            });
+            is_off |= remote.is_none();
+            remote
         };
         let trial = group.rollout.as_ref().filter(|rollout| rollout.stopped.is_none());
-        Self {
-            name: name.into(),
-            is_off: group.is_off,
-            counts: remote(group.current).map(|remote| (group.current, remote)),
-            trial: trial.and_then(|rollout| Some((rollout.version, rollout.share, remote(rollout.version)?))),
-        }
+        let counts = remote(group.current).map(|remote| (group.current, remote));
+        let trial =
+            trial.and_then(|rollout| Some((rollout.version, rollout.share, remote(rollout.version)?)));
+        Self { name: name.into(), is_off, counts, trial }
     }
 }
 

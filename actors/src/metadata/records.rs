@@ -11,6 +11,7 @@ pub mod audit;
 pub mod history;
 mod lookup;
 mod replication;
+pub mod revisions;
 pub mod settings;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -74,17 +74,24 @@ impl RemoteConfig {
         let table: Table = text
             .parse()
             .map_err(|error: toml::de::Error| RemoteConfigError::Syntax(one_line_message(&error)))?;
-        for (key, alone) in leaves(&table) {
-            if let Err(error) = Config::deserialize(alone) {
-                return Err(RemoteConfigError::Key { key, reason: one_line_message(&error) });
-            }
-            if floor::is_local(&key) {
-                return Err(RemoteConfigError::Local(key));
-            }
-        }
+        leaves(&table).iter().try_for_each(|(key, alone)| check_key(key, alone))?;
         let remote = Self { table };
         remote.over(&Config::default())?;
         Ok(remote)
+    }
+
+    /// The valid ones of settings that [`Self::parse`] rejects, as it does those with a newer release's keys.
+    /// `None` if they may lack something for redaction, in which case the agent must not capture.
+    pub fn valid_part(text: &str) -> Option<Self> {
+        let mut valid = Self::default();
+        for (key, alone) in leaves(&text.parse().ok()?) {
+            if check_key(&key, &alone).is_ok() {
+                merge_into(&mut valid.table, &alone);
+            } else if key.split('.').next() == Some("redaction") {
+                return None;
+            }
+        }
+        valid.over(&Config::default()).is_ok().then_some(valid)
     }
 
     /// Settings that disable an agent.
@@ -147,6 +154,14 @@ impl RemoteConfig {
     pub fn lines(&self) -> Vec<String> {
         values(&self.table).into_iter().map(|(key, value)| format!("{key} = {value}")).collect()
     }
+}
+
+/// `alone` is a table with only that key.
+fn check_key(key: &str, alone: &Table) -> Result<(), RemoteConfigError> {
+    if let Err(error) = Config::deserialize(alone.clone()) {
+        return Err(RemoteConfigError::Key { key: key.to_owned(), reason: one_line_message(&error) });
+    }
+    if floor::is_local(key) { Err(RemoteConfigError::Local(key.to_owned())) } else { Ok(()) }
 }
 
 /// The settings that differ between `old` and `new`.

@@ -46,6 +46,8 @@ pub struct GroupDetail {
     pub versions: Vec<Version>,
     /// The settings as TOML, including those inherited from parent groups.
     pub effective: String,
+    /// Changes that concurrent ones have overwritten, and stored settings that are invalid.
+    pub problems: Vec<String>,
     pub missing: Vec<MissingNode>,
 }
 

@@ -76,6 +76,9 @@ pub struct ObjectivePreview {
 pub enum ObjectiveChange {
     /// Creates the objective, or replaces the one with the same service, endpoint and latency.
     Set(Objective),
+    /// Like `set`, but fails with status 409 unless the stored objective equals `old`. Without `old`, there
+    /// must be none.
+    Replace { old: Option<Objective>, new: Objective },
     /// Removes the objective with this service, endpoint and latency.
     Remove(Objective),
 }

@@ -19,8 +19,8 @@ use crate::text::{amount, code, duration, percent, plain};
 
 /// Followed by lines with an objective's service, endpoint and latency.
 pub const SETTING_KEY: &str = "objective/";
-/// Each is read every minute.
-const OBJECTIVES_MAX: usize = 500;
+/// Two for each of 2,500 services. Each is read every minute.
+const OBJECTIVES_MAX: usize = 5_000;
 /// Each latency takes queries of its own.
 const LATENCIES_MAX: usize = 20;
 /// Both are part of a setting's key, which has at most 511 bytes.
@@ -110,10 +110,29 @@ impl Book {
         all
     }
 
+    /// The objective with the same service, endpoint and latency.
+    fn stored(&self, objective: &Objective) -> Option<&Objective> {
+        let wanted = key(objective);
+        self.specific.iter().chain([&self.default]).find(|known| key(known) == wanted)
+    }
+
+    /// Why a change that is based on an outdated objective must be refused.
+    pub fn conflict(&self, change: &ObjectiveChange) -> Option<String> {
+        let ObjectiveChange::Replace { old, new } = change else { return None };
+        let stored = self.stored(new);
+        (stored != old.as_ref()).then(|| match (stored, old) {
+            (Some(stored), None) => {
+                format!("this objective exists already, with {}", describe_budget(stored))
+            }
+            (Some(stored), _) => format!("this objective has been changed to {}", describe_budget(stored)),
+            (None, _) => "this objective has been removed".to_owned(),
+        })
+    }
+
     /// The setting to write or delete for a change, and a summary of it.
     pub fn plan(&self, change: &ObjectiveChange) -> Result<((String, Option<String>), String), String> {
         match change {
-            ObjectiveChange::Set(objective) => {
+            ObjectiveChange::Set(objective) | ObjectiveChange::Replace { new: objective, old: _ } => {
                 let objective = validate(objective)?;
                 let others = Vec::from_iter(self.specific.iter().filter(|it| key(it) != key(&objective)));
                 let mut latencies =
@@ -129,11 +148,14 @@ impl Book {
                     ));
                 }
                 let body = serde_json::to_string(&objective).map_err(|error| error.to_string())?;
-                Ok(((key(&objective), Some(body)), format!("set the objective: {}", describe(&objective))))
+                let replaced = self.stored(&objective).filter(|known| **known != objective);
+                let replaced = replaced.map(|known| format!(", instead of {}", describe_budget(known)));
+                let summary =
+                    format!("set the objective: {}{}", describe(&objective), replaced.unwrap_or_default());
+                Ok(((key(&objective), Some(body)), summary))
             }
             ObjectiveChange::Remove(objective) => {
-                let mut all = self.specific.iter().chain([&self.default]);
-                let known = all.find(|it| key(it) == key(objective));
+                let known = self.stored(objective);
                 let known = known.ok_or("there is no objective with this service, endpoint and latency")?;
                 Ok(((key(known), None), format!("removed the objective: {}", describe(known))))
             }
@@ -183,6 +205,11 @@ pub fn describe(Objective { service, endpoint, latency_ms, target, .. }: &Object
     let good = latency_ms.map(|ms| format!("take at most {}", duration(f64::from(ms) * 1e3)));
     let share = if *target > 0.0 { format!("{}%", (target * 1e8).round() / 1e6) } else { percent(0.0) };
     format!("{share} of the requests to {of}{name} {}", good.as_deref().unwrap_or("succeed"))
+}
+
+/// Such as "99.9% in 30 days".
+fn describe_budget(Objective { target, window_days, .. }: &Objective) -> String {
+    format!("{}% in {window_days} days", (target * 1e8).round() / 1e6)
 }
 
 /// The objectives of one service or all, with their budgets. The caller fills in `partial`.

@@ -273,6 +273,14 @@ async fn check_budget(node: &Node, faulty_seconds: u64) {
     assert!((latency["budget_left"].as_f64().unwrap() - expected).abs() < 1e-6, "{all}");
     assert_eq!((&availability["is_default"], &availability["budget_left"]), (&json!(true), &json!(1.0)));
 
+    let mut outdated = latency["objective"].clone();
+    outdated["target"] = json!(0.9);
+    for (old, expected) in [(&outdated, 409), (&Value::Null, 409), (&latency["objective"], 200)] {
+        let change = json!({ "replace": { "old": old, "new": latency["objective"] } });
+        let (status, text) = node.push("/v1/objectives", &change).await;
+        assert!(status == expected && text.contains("99.5%"), "{old}: {text}");
+    }
+
     let (status, preview) = node.push("/v1/objectives/preview", &latency["objective"]).await;
     let preview: Value = serde_json::from_str(&preview).unwrap();
     assert!(status == 200 && preview["firing"].as_array().unwrap().len() == 1, "{preview}");

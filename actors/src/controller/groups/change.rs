@@ -229,7 +229,7 @@ fn check_conflicts(groups: &Groups, name: &str, own: &RemoteConfig) -> Result<()
 fn own_settings(groups: &Groups, name: &str) -> RemoteConfig {
     let group = groups.group(name);
     let text = group.and_then(|group| Some(group.version(group.current)?.settings.as_str()));
-    text.and_then(|text| RemoteConfig::parse(text).ok()).unwrap_or_default()
+    text.and_then(RemoteConfig::valid_part).unwrap_or_default()
 }
 
 /// A diff with `-` and `+` lines, by key.
@@ -251,7 +251,7 @@ fn diff(before: &str, after: &RemoteConfig) -> Vec<String> {
 
 fn settings_of(group: &Group, number: u64) -> RemoteConfig {
     let text = group.version(number).map(|version| version.settings.as_str());
-    text.and_then(|text| RemoteConfig::parse(text).ok()).unwrap_or_default()
+    text.and_then(RemoteConfig::valid_part).unwrap_or_default()
 }
 
 fn promote(groups: &Groups, name: &str, share: Option<Share>, now: u32) -> Result<Plan, GroupError> {

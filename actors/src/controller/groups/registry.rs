@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::{Change, GroupError, Groups, Plan, model, plan, plugins};
-use crate::metadata::records::{Record, Records, settings};
+use crate::metadata::records::{Record, Records, revisions, settings};
 
 /// Handle to the groups. Clones share the same state.
 #[derive(Clone)]
@@ -42,9 +42,24 @@ impl Registry {
         let mut planned = Plan::default();
         let written = self.records.update_settings(|kept| {
             planned = plan(&Groups::new(kept), change, now)?;
-            Ok::<_, GroupError>(planned.writes.clone())
+            let mut writes = planned.writes.clone();
+            if let Some(write) = planned.writes.iter().find(|(key, _)| key.starts_with(model::GROUP_KEY)) {
+                match change {
+                    // The rollout's monitor makes this change.
+                    Change::Stop { .. } => writes.push(revisions::amend(kept, write)),
+                    _ => writes.extend(self.records.revise(kept, write, &mut planned.summary)),
+                }
+            }
+            Ok::<_, GroupError>(writes)
         })?;
         Ok((planned, written))
+    }
+
+    /// What an operator must know about a group: overwritten changes, and settings that do not apply.
+    pub fn problems(&self, name: &str) -> Vec<String> {
+        let key = format!("{}{name}", model::GROUP_KEY);
+        let overwritten = revisions::overwritten(&self.records.settings().borrow(), &key);
+        overwritten.into_iter().chain(self.groups().invalid_settings(name)).collect()
     }
 
     /// The groups as they would be after a change.

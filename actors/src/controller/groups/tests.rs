@@ -13,9 +13,13 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::on(1)
+    }
+
+    fn on(node_id: u16) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path()).unwrap();
-        let records = Records::open(disk, NodeId::new(1).unwrap(), || 0).unwrap();
+        let records = Records::open(disk, NodeId::new(node_id).unwrap(), || 0).unwrap();
         Self { registry: Registry::new(records.clone()), records, _dir: dir }
     }
 
@@ -264,14 +268,32 @@ fn plugins_are_inherited_replaced_and_deleted_with_their_group() {
 }
 
 #[test]
-fn stored_settings_that_this_release_rejects_are_reported() {
-    let rig = Fixture::new();
-    rig.set("default", "redaction.patterns = ['secret']", None);
-    let groups = rig.registry.groups();
-    assert_eq!(groups.ignored().count(), 0);
-    let mut group = Group::clone(groups.group("default").unwrap());
-    group.versions.last_mut().unwrap().settings = "session.redact_patterns = ['secret']".to_owned();
-    let groups = Groups { groups: [("default".to_owned(), Arc::new(group))].into(), ..Groups::default() };
-    let (name, reason) = groups.ignored().next().unwrap();
-    assert!(name == "default" && reason.contains("session"), "{reason}");
+fn stored_settings_that_this_release_rejects_never_turn_redaction_off() {
+    let stored = |settings: &str| {
+        let version = Version { number: 1, settings: settings.to_owned(), ..Version::default() };
+        let group = Group { versions: vec![version], current: 1, ..Group::default() };
+        let groups =
+            Groups::new(&[("group/default".to_owned(), serde_json::to_string(&group).unwrap())].into());
+        (groups.desired_config(&who("web-1")), groups.invalid_settings("default").unwrap_or_default())
+    };
+    let (desired, problem) = stored("redaction.patterns = ['secret']\nlimits.newer = 1");
+    assert!(!desired.is_off && desired.config.toml.contains("secret"), "{desired:?}");
+    assert!(problem.contains("limits.newer"), "{problem}");
+    for settings in ["redaction.newer = ['secret']", "redaction.patterns = ['(']", "[redaction"] {
+        let (desired, problem) = stored(settings);
+        assert!(desired.is_off && problem.contains("the agents are off"), "{settings}: {problem}");
+    }
+    assert_eq!(stored("redaction.patterns = ['secret']").1, "");
+}
+
+#[test]
+fn a_change_that_another_node_overwrites_is_shown_and_named_by_the_next_one() {
+    let (one, two) = (Fixture::new(), Fixture::on(2));
+    one.set("default", "redaction.patterns = ['secret']", None);
+    two.set("default", "limits.cpu_percent_max = 20", None);
+    one.records.merge(two.settings()).unwrap();
+    let [problem] = &one.registry.problems("default")[..] else { panic!("one change was lost") };
+    assert!(problem.contains("node 1") && problem.contains("+ redaction.patterns"), "{problem}");
+    assert!(one.set("default", "", None).summary.contains(problem));
+    assert!(one.registry.problems("default").is_empty());
 }

@@ -12,6 +12,8 @@ use crate::health::trend::{ENDPOINT_ADDED_MICROS_MIN, ENDPOINT_FAILURES_MIN, LAD
 use crate::objectives::{FAST_BURN, SLOW_BURN};
 use crate::survey::Outline;
 
+/// Six hours of their minutes stay below [`SERIES_ROWS_MAX`].
+const TARGETS_PER_QUERY: usize = 500;
 /// The rollup job starts on a minute 12 seconds after its end.
 const CLOSING_SECONDS: u32 = 15;
 /// The survey's latest minutes, and the time before them that it reads with every minute.
@@ -103,8 +105,8 @@ impl<S: Source> Reader<'_, S> {
         for has_endpoint in [false, true] {
             let some =
                 Vec::from_iter(targets.iter().filter(|it| it.endpoint.is_some() == has_endpoint).cloned());
-            if !some.is_empty() {
-                let selection = of_targets(figures("application.1m", &period, latency_ms), &some);
+            for some in some.chunks(TARGETS_PER_QUERY) {
+                let selection = of_targets(figures("application.1m", &period, latency_ms), some);
                 all.extend(self.periods(selection.step(step(60))).await?);
             }
         }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use metaflow_actors::controller::{AgentSummary, Assignee, Controller, ProviderState};
+use metaflow_actors::metadata::records::revisions;
 use metaflow_api::agents::{Agent, AgentStatus, GapReason};
 
 use super::{Check, rules};
@@ -18,12 +19,16 @@ pub(super) async fn fleet(fleet: &Fleet, has_dead_nodes: bool) -> Vec<Check> {
         rules::machine_ids(&clones(&gathered.agents)),
         gaps(&gathered.agents, clock::seconds()),
     ];
-    checks.extend(fleet.registry.groups().ignored().map(|(group, reason)| {
-        let found = format!("all settings of the group {group} are ignored, including redaction: {reason}");
-        Check::warn("agent groups", found, "another release has stored them; correct them and set them again")
-    }));
+    checks.extend(concurrent_changes(fleet));
     checks.extend(plugins(&gathered.agents));
     checks
+}
+
+/// Changes of groups and objectives that were overwritten.
+fn concurrent_changes(fleet: &Fleet) -> Option<Check> {
+    let overwritten = revisions::all_overwritten(&fleet.dictionary.records().settings().borrow(), "");
+    let advice = "make the change again, or set the group or objective as it is now to dismiss this";
+    (!overwritten.is_empty()).then(|| Check::warn("concurrent changes", overwritten.join("; "), advice))
 }
 
 /// One warning for each plugin that is not running on all of its agents.

@@ -17,8 +17,10 @@
   const SUGGESTIONS_MAX = 1_000;
 
   const isDefault = $derived(Boolean(view.get("default")));
+  /** The target and days that the stored objective had when this form was opened. */
+  const saved = $derived(view.get("saved"));
   /** Its service, endpoint and latency identify an objective, so they cannot be changed. */
-  const exists = $derived(Boolean(view.get("exists")));
+  const exists = $derived(Boolean(saved) && !isDefault);
   const objective: Schema["Objective"] = $derived({
     service: view.get("service"),
     endpoint: view.get("endpoint"),
@@ -53,7 +55,8 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
   }
   function submit(event: SubmitEvent) {
     event.preventDefault();
-    void change({ set: objective });
+    const [target = 0, window_days = 0] = saved.split(" ").map(Number);
+    void change({ replace: { old: saved ? { ...objective, target, window_days } : null, new: objective } });
   }
   const field = (name: string, usual = "") => ({
     name,

@@ -32,7 +32,7 @@
         target: inPercent(target),
         days: `${window_days}`,
       },
-      exists: isOwn ? "true" : undefined,
+      saved: isOwn ? `${target} ${window_days}` : undefined,
     });
 </script>
 
@@ -46,7 +46,7 @@
     <p class="quiet default">
       By default, {inPercent(data.default.target)} % of every service's requests must succeed, over {data
         .default.window_days} days.
-      <a href={`${editLink(data.default, false)}&default=true`}>Change the default</a>
+      <a href={`${editLink(data.default, true)}&default=true`}>Change the default</a>
     </p>
     <Panel>
       {#if data.objectives.length}

@@ -3052,6 +3052,8 @@ export interface components {
             /** @description Creates the objective, or replaces the one with the same service, endpoint and latency. */
             set: components["schemas"]["Objective"];
         } | {
+            replace: { old?: null | components["schemas"]["Objective"]; new: components["schemas"]["Objective"] };
+        } | {
             /** @description Removes the objective with this service, endpoint and latency. */
             remove: components["schemas"]["Objective"];
         };

@@ -35,10 +35,13 @@ pub(super) async fn all(client: &Client, format: Format) -> Result<Rendered, Fai
 }
 
 pub(super) async fn one(client: &Client, name: &str, format: Format) -> Result<String, Failure> {
-    let mut group = object(&client.get_named(&v1::GROUP, name).await?);
+    let detail = client.get_named(&v1::GROUP, name).await?;
+    detail.problems.iter().for_each(|problem| crate::client::warn(problem));
+    let mut group = object(&detail);
     if matches!(format, Format::Json | Format::Yaml) {
         return document(&group, format);
     }
+    group.remove("problems");
     let versions = group.remove("versions");
     if format == Format::Csv {
         return output::one(&group, format);

@@ -136,6 +136,7 @@ async fn group(fleet: Fleet, Path(name): Path<String>) -> Response {
                 summary: summarize(&fleet, &name, group, &gathered.agents),
                 versions: group.versions.clone(),
                 effective: groups.settings(&name).to_toml(),
+                problems: fleet.registry.problems(&name),
                 missing: gathered.missing,
             };
             json(StatusCode::OK, &detail)

@@ -10,11 +10,11 @@ use axum::{
     response::Response,
     routing::{get, post},
 };
-use metaflow_actors::metadata::records::settings::Error as SettingsError;
+use metaflow_actors::metadata::records::{revisions, settings::Error as SettingsError};
 use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_api::alerts::ChangeResponse;
-use metaflow_api::endpoints as v1;
 use metaflow_api::objectives::{Objective, ObjectiveChange, ObjectivePreview, Objectives, ObjectivesRequest};
+use metaflow_api::{OptStatus, endpoints as v1};
 use metaflow_diagnosis::objectives::{self, Book};
 
 use super::diagnosis::{refuse, unavailable};
@@ -28,6 +28,8 @@ use crate::monitoring::events::Kind;
 enum ChangeError {
     #[error("{0}")]
     Invalid(String),
+    #[error("{0}")]
+    Conflict(String),
     #[error(transparent)]
     Settings(#[from] SettingsError),
 }
@@ -52,7 +54,11 @@ async fn show(
         objectives::status(&querier.at(now), &book, service.as_deref(), now).await
     };
     match api::with_querier(&services, run).await {
-        Ok((objectives, partial)) => api::json(StatusCode::OK, &Objectives { partial, ..objectives }),
+        Ok((mut objectives, partial)) => {
+            let settings = fleet.dictionary.records().settings();
+            objectives.notes.extend(revisions::all_overwritten(&settings.borrow(), objectives::SETTING_KEY));
+            api::json(StatusCode::OK, &Objectives { partial, ..objectives })
+        }
         Err(response) => response,
     }
 }
@@ -89,21 +95,26 @@ async fn change(
     };
     let records = fleet.dictionary.records().clone();
     let work = move || {
-        let mut summary = String::new();
+        let mut summary = vec![];
         let written = records.update_settings(|settings| {
-            let write;
-            (write, summary) = Book::new(settings).plan(&change).map_err(ChangeError::Invalid)?;
-            Ok::<_, ChangeError>(vec![write])
+            let book = Book::new(settings);
+            if let Some(conflict) = book.conflict(&change) {
+                return Err(ChangeError::Conflict(conflict));
+            }
+            let (write, text) = book.plan(&change).map_err(ChangeError::Invalid)?;
+            summary.push(text);
+            Ok([records.revise(settings, &write, &mut summary), vec![write]].concat())
         });
         written.map(|written| (written, summary))
     };
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok((written, summary))) => {
-            fleet.events.record(Kind::Config, "objectives", summary.clone());
+            fleet.events.record(Kind::Config, "objectives", summary.join("; "));
             let missing = fleet.peers.broadcast(written).await;
-            api::json(StatusCode::OK, &ChangeResponse { summary: vec![summary], warnings: vec![], missing })
+            api::json(StatusCode::OK, &ChangeResponse { summary, warnings: vec![], missing })
         }
         Ok(Err(ChangeError::Invalid(text))) => refuse(&services, &text),
+        Ok(Err(ChangeError::Conflict(text))) => api::failure(StatusCode::CONFLICT, OptStatus::Unsafe, &text),
         Ok(Err(error)) => unavailable(&error.to_string()),
         Err(error) => unavailable(&error.to_string()),
     }
