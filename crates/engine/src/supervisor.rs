@@ -51,7 +51,7 @@ pub struct Config {
     /// Directory for its configuration, log file and tables.
     pub dir: PathBuf,
     pub limits: Limits,
-    /// The operator's file with the password of [`USER`]. If `None`, a password is generated.
+    /// The operator's file with the passwords of [`USER`], one per line. If `None`, one is generated.
     pub password_file: Option<PathBuf>,
     /// The same for [`QUERY_USER`].
     pub query_password_file: Option<PathBuf>,
@@ -120,8 +120,8 @@ impl Engine {
             .and_then(|()| std::fs::set_permissions(dir, Permissions::from_mode(0o700)))
             .map_err(|error| Error(format!("failed to create {}: {error}", dir.display())))?;
         let passwords = Passwords {
-            writer: start::password(&password_file(dir), config.password_file.as_deref())?,
-            reader: start::password(&query_password_file(dir), config.query_password_file.as_deref())?,
+            writer: start::passwords(&password_file(dir), config.password_file.as_deref())?,
+            reader: start::passwords(&query_password_file(dir), config.query_password_file.as_deref())?,
         };
         let ports = Ports::reserve(&config)?;
         let Started { child, lifeline, servers } = start::start(&config, &passwords, &ports).await?;
@@ -165,10 +165,10 @@ pub fn query_password_file(dir: &Path) -> PathBuf {
     dir.join("query-password")
 }
 
-/// Passwords of [`USER`] and [`QUERY_USER`].
+/// Passwords of [`USER`] and [`QUERY_USER`]. Each has at least one. All are accepted, and the first is sent.
 struct Passwords {
-    writer: String,
-    reader: String,
+    writer: Vec<String>,
+    reader: Vec<String>,
 }
 
 struct Supervisor {

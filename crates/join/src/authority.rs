@@ -245,10 +245,14 @@ pub fn read(file: &Path) -> Result<String> {
 
 /// The certificates in a file. They become public, and a PEM file may also have a key.
 pub fn read_certificates(file: &Path) -> Result<String> {
+    Ok(certificates(&read(file)?).collect())
+}
+
+pub(crate) fn certificates(text: &str) -> impl Iterator<Item = String> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";
     let block = |rest: &str| Some(format!("{BEGIN}{}{END}\n", rest.split_once(END)?.0));
-    Ok(read(file)?.split(BEGIN).skip(1).filter_map(block).collect())
+    text.split(BEGIN).skip(1).filter_map(block)
 }
 
 pub(crate) fn sha256(bytes: &[u8]) -> String {

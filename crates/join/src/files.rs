@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use metaflow_files::{PRIVATE, PUBLIC, replace};
 use toml::{Table, Value};
 
-use crate::authority::{Role, read};
+use crate::authority::{Role, certificates, read};
 use crate::protocol::Node;
 
 /// Where the packages' services read their settings.
@@ -64,10 +64,11 @@ impl Files {
         self.own(NODES).exists()
     }
 
-    /// Like [`Self::has_joined`], but fails if that was another cluster.
+    /// Like [`Self::has_joined`], but fails if that was another cluster. While a cluster replaces its CA, the
+    /// old and the new list of CAs have one in common.
     pub fn is_member_of(&self, ca: &str) -> Result<bool> {
         ensure!(
-            !self.has_joined() || read(&self.own(CA))?.trim() == ca.trim(),
+            !self.has_joined() || certificates(&read(&self.own(CA))?).any(|known| ca.contains(&known)),
             "this {} belongs to another cluster: delete {} to leave that one",
             self.role.name(),
             self.own("").display(),

@@ -43,11 +43,11 @@ pub(crate) struct Arguments {
     /// Allow plaintext connections to and from other machines.
     #[arg(long)]
     insecure: bool,
-    /// File with the password of the user that writes, the same on all servers. Default: generated in
-    /// DIR/password.
+    /// File with the password of the user that writes, the same on all servers. Further lines are also
+    /// accepted, for a rotation. Default: generated in DIR/password.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// File with the password of the read-only user, the same on all servers. Default: generated in
+    /// File with the password of the read-only user, in the same form. Default: generated in
     /// DIR/query-password.
     #[arg(long, value_name = "FILE")]
     query_password_file: Option<PathBuf>,

@@ -62,7 +62,7 @@ impl Server {
         let passwords = Passwords::load(&directory).context("failed to read the store's passwords")?;
         let peers = peers::Peers::new(Store::embedded(&engine, 0), url.clone(), transport);
         let mut tasks = JoinSet::new();
-        tasks.spawn(relay::to_engine(listener, tls, passwords, engine.servers()));
+        tasks.spawn(relay::to_engine(listener, tls, passwords.clone(), engine.servers()));
         tasks.spawn(relay::to_peers(tunnel, passwords, peers.clone()));
         tasks.spawn(peers.follow());
         super::warn_without_sandbox();

@@ -6,7 +6,7 @@ use std::{io, path::Path};
 use ring::digest::{Digest, SHA256, digest};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::supervisor::QUERY_USER;
+use crate::supervisor::{QUERY_USER, password_file, query_password_file};
 
 /// Query settings travel in the request line.
 const BYTES_MAX: usize = 64 << 10;
@@ -15,8 +15,11 @@ const CLIENT_HELLO: u8 = 0;
 const SERVER_EXCEPTION: u8 = 2;
 
 /// The digests of the engine's passwords, so that comparing them reveals nothing through timing.
-#[derive(Clone, Copy)]
-pub struct Passwords([Digest; 2]);
+#[derive(Clone)]
+pub struct Passwords {
+    writer: Vec<Digest>,
+    reader: Vec<Digest>,
+}
 
 /// The start of a connection.
 pub struct Opening {
@@ -29,13 +32,24 @@ pub struct Opening {
 impl Passwords {
     /// Reads the password files in the engine's directory.
     pub fn load(directory: &Path) -> io::Result<Self> {
-        let load = |name| io::Result::Ok(digest(&SHA256, std::fs::read(directory.join(name))?.trim_ascii()));
-        Ok(Self([load("password")?, load("query-password")?]))
+        let [writer, reader] = [password_file(directory), query_password_file(directory)].map(std::fs::read);
+        Ok(Self::parse(&writer?, &reader?))
+    }
+
+    fn parse(writer: &[u8], reader: &[u8]) -> Self {
+        let [writer, reader] = [writer, reader].map(|text| {
+            let passwords =
+                text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|it| !it.is_empty());
+            passwords.map(|password| digest(&SHA256, password)).collect()
+        });
+        Self { writer, reader }
     }
 
     /// The native protocol is only for the query user.
     fn contain(&self, password: &[u8], is_native: bool) -> bool {
-        let [writer, query] = self.0.map(|known| known.as_ref() == digest(&SHA256, password).as_ref());
+        let presented = digest(&SHA256, password);
+        let [writer, query] = [&self.writer, &self.reader]
+            .map(|known| known.iter().any(|it| it.as_ref() == presented.as_ref()));
         query || (writer && !is_native)
     }
 }
@@ -115,7 +129,7 @@ mod tests {
     ];
 
     fn read(mut client: impl AsyncRead + Unpin) -> Option<Opening> {
-        let passwords = Passwords([digest(&SHA256, b"write"), digest(&SHA256, b"query")]);
+        let passwords = Passwords::parse(b"write\n", b"previous\nquery\n");
         Opening::read(&mut client, &passwords).now_or_never().expect("the input is in memory").ok()
     }
 
@@ -173,7 +187,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hello_that_clickhouse_would_reject_is_not_admitted() {
-        let passwords = Passwords([digest(&SHA256, b"write"), digest(&SHA256, b"query")]);
+        let passwords = Passwords::parse(b"write\n", b"previous\nquery\n");
         for (credentials, is_admitted) in [
             (&b"\x00\x0emetaflow_query\x05query"[..], true),
             (b"\x00\x0emetaflow_query\x05write", false),

@@ -120,7 +120,7 @@ pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<(
             "store.memory or --memory is lowered to 90% of the machine's or container's memory"
         );
     }
-    let topology = peering.iter().map(|it| topology(it, &passwords.reader));
+    let topology = peering.iter().map(|it| topology(it, &passwords.reader[0]));
     let sections: String = topology.chain(backups.iter().map(backup_location)).collect();
     // The engine would create its files readable by other users.
     for directory in ["data", "log"].map(|name| dir.join(name)) {
@@ -258,8 +258,7 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
     };
     let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
     let fixed = joined(FIXED_SETTINGS, |setting| format!("<{setting}><readonly/></{setting}>"));
-    // Only hashes, because the engine can read this file, and so can its users.
-    let (writer, reader) = (sha256_hex(&passwords.writer), sha256_hex(&passwords.reader));
+    let (writer, reader) = (authentication(&passwords.writer), authentication(&passwords.reader));
     format!(
         "<clickhouse>
 <profiles>
@@ -284,7 +283,7 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
 <grants><query>GRANT SYSTEM LISTEN ON *.*</query></grants>
 </default>
 <{USER}>
-<password_sha256_hex>{writer}</password_sha256_hex>
+{writer}
 <networks><ip>127.0.0.0/8</ip></networks>
 <profile>node</profile>
 <grants>
@@ -298,7 +297,7 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
 </grants>
 </{USER}>
 <{QUERY_USER}>
-<password_sha256_hex>{reader}</password_sha256_hex>
+{reader}
 <networks><ip>127.0.0.0/8</ip></networks>
 <profile>query</profile>
 <grants>{read}{remote}</grants>
@@ -312,6 +311,14 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
         limits.usable_memory_bytes() / 2,
         limits.readers_memory_bytes(),
     )
+}
+
+/// Only hashes, because the engine can read the file, and so can its users.
+fn authentication(passwords: &[String]) -> String {
+    let methods = joined(passwords.iter().enumerate(), |(at, password)| {
+        format!("<line{at}><password_sha256_hex>{}</password_sha256_hex></line{at}>", sha256_hex(password))
+    });
+    format!("<auth_methods>{methods}</auth_methods>")
 }
 
 fn sha256_hex(text: &str) -> String {
@@ -339,7 +346,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("users.xml"), "old").unwrap();
         let config = Config::new("".into(), "".into(), dir.path().to_owned());
-        write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }).unwrap();
+        let passwords = vec!["secret".to_owned()];
+        write(&config, &Passwords { writer: passwords.clone(), reader: passwords }).unwrap();
         for name in ["config.xml", "users.xml", "data", "log"] {
             let mode = std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{name}");

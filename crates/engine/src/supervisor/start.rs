@@ -22,6 +22,8 @@ use crate::{Credentials, Error, Servers, process::DIRECTORY_IN_USE};
 
 /// Random bytes in a password.
 const PASSWORD_BYTES: usize = 16;
+/// Allows for the current password, and previous or upcoming ones.
+const PASSWORDS_MAX: usize = 4;
 /// The environment variables that the engine inherits. Its users can read its environment.
 const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", "TZ"];
 /// The engine responds 0.2-0.5 s after it starts.
@@ -173,8 +175,11 @@ fn servers(http_port: u16, passwords: &Passwords) -> Servers {
     Servers {
         urls: vec![format!("http://127.0.0.1:{http_port}")],
         user: config::USER.to_owned(),
-        password: passwords.writer.clone(),
-        reader: Some(Credentials { user: config::QUERY_USER.to_owned(), password: passwords.reader.clone() }),
+        password: passwords.writer[0].clone(),
+        reader: Some(Credentials {
+            user: config::QUERY_USER.to_owned(),
+            password: passwords.reader[0].clone(),
+        }),
         internal_replication: false,
         compress: false,
     }
@@ -188,13 +193,13 @@ fn dir_is_in_use(dir: &Path) -> std::io::Result<bool> {
     }
 }
 
-/// Keeps a password in `file`: the one in `given`, or else one of 128 random bits. A damaged password is
+/// Keeps passwords in `file`: those in `given`, or else one of 128 random bits. A damaged password is
 /// replaced: no data depends on it.
-pub(super) fn password(file: &Path, given: Option<&Path>) -> Result<String, Error> {
+pub(super) fn passwords(file: &Path, given: Option<&Path>) -> Result<Vec<String>, Error> {
     let kept = match given {
         Some(given) => {
-            let password = read_given(given)?;
-            config::write_private(file, &format!("{password}\n")).map(|()| password)
+            let passwords = read_given(given)?;
+            config::write_private(file, &(passwords.join("\n") + "\n")).map(|()| passwords)
         }
         None => read_or_create(file),
     };
@@ -207,26 +212,31 @@ pub(super) fn password(file: &Path, given: Option<&Path>) -> Result<String, Erro
     })
 }
 
-fn read_given(file: &Path) -> Result<String, Error> {
+fn read_given(file: &Path) -> Result<Vec<String>, Error> {
     let failed = |reason| Error(format!("failed to read a password from {}: {reason}", file.display()));
     let bytes = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
-    parse_password(&bytes).ok_or_else(|| {
+    parse_passwords(&bytes).ok_or_else(|| {
         let length = 2 * PASSWORD_BYTES;
-        failed(format!("it needs at least {length} characters and no spaces: use `openssl rand -hex 32`"))
+        failed(format!(
+            "it needs at least {length} characters and no spaces, on each of at most {PASSWORDS_MAX} lines: \
+             use `openssl rand -hex 32`"
+        ))
     })
 }
 
-fn parse_password(bytes: &[u8]) -> Option<String> {
-    let password = bytes.trim_ascii();
-    let is_valid = password.len() >= 2 * PASSWORD_BYTES && password.iter().all(u8::is_ascii_graphic);
-    is_valid.then(|| String::from_utf8_lossy(password).into_owned())
+fn parse_passwords(bytes: &[u8]) -> Option<Vec<String>> {
+    let lines = str::from_utf8(bytes).ok()?.lines().map(str::trim_ascii).filter(|line| !line.is_empty());
+    let passwords = Vec::from_iter(lines.map(str::to_owned));
+    let is_valid =
+        |it: &String| it.len() >= 2 * PASSWORD_BYTES && it.bytes().all(|byte| byte.is_ascii_graphic());
+    ((1..=PASSWORDS_MAX).contains(&passwords.len()) && passwords.iter().all(is_valid)).then_some(passwords)
 }
 
-fn read_or_create(file: &Path) -> std::io::Result<String> {
+fn read_or_create(file: &Path) -> std::io::Result<Vec<String>> {
     match std::fs::read(file) {
         Ok(bytes) => {
-            if let Some(password) = parse_password(&bytes) {
-                return Ok(password);
+            if let Some(passwords) = parse_passwords(&bytes) {
+                return Ok(passwords);
             }
             tracing::warn!(
                 file = %file.display(),
@@ -241,7 +251,7 @@ fn read_or_create(file: &Path) -> std::io::Result<String> {
     File::open("/dev/urandom")?.read_exact(&mut random)?;
     let password = config::hex(&random);
     config::write_private(file, &format!("{password}\n"))?;
-    Ok(password)
+    Ok(vec![password])
 }
 
 /// Whether the engine reports that it is ready.

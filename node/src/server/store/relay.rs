@@ -69,9 +69,9 @@ async fn serve<F: Future<Output = io::Result<()>> + Send + 'static>(
 ) {
     let (connections_max, metrics) = (CONNECTIONS_MAX, Connections::default());
     let settings = ListenerSettings { listener: Listener::Http, tls, connections_max, metrics };
-    let handler = Arc::new(handler);
+    let (handler, passwords) = (Arc::new(handler), Arc::new(passwords));
     connections::serve(listener, settings, CancellationToken::new(), move |mut client, slot: Slot| {
-        let handler = Arc::clone(&handler);
+        let (handler, passwords) = (Arc::clone(&handler), Arc::clone(&passwords));
         async move {
             let opening = timeout(OPENING_TIMEOUT, Opening::read(&mut client, &passwords)).await;
             let Ok(Ok(opening)) = opening else { return };
