@@ -9,6 +9,7 @@
 //! `server::restore`.
 
 mod name;
+pub(crate) mod revocations;
 pub(crate) mod state;
 
 use std::sync::Arc;
@@ -148,6 +149,10 @@ impl Backups {
                     backup.written_bytes += written_bytes;
                 });
             }
+        }
+        for (_, location) in &job.shards {
+            let marked = location.set_mark(&revocations::mark(&job.name)).await;
+            marked.map_err(|error| anyhow::anyhow!(explain(&error)))?;
         }
         for (_, location) in job.shards.iter().filter(|_| job.manifest.has_rows) {
             location.server().record_backup(&job.name).await.context("failed to record the backup")?;

@@ -3,6 +3,8 @@
 //! A backup of a shard is one ClickHouse backup for each [`Stage`]. They go to the server's disk
 //! [`BACKUP_DISK`] if it has one, and otherwise to its `backups.allowed_path`.
 
+mod marks;
+
 use std::time::Duration;
 
 use metaflow_schema::{

@@ -50,6 +50,8 @@ pub struct RevokeToken {
 pub struct Revoked {
     /// Nodes that accept the token or session until they are in contact again.
     pub missing: Vec<MissingNode>,
+    /// Why the backup location lacks the revocation. Until a retry succeeds, a restore would undo it.
+    pub backup_error: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]

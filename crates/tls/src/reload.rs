@@ -1,7 +1,8 @@
 //! A value built from files and rebuilt when they change.
 //!
 //! Changes are detected by content, not by modification time. If the new content is unusable, for example
-//! because a file is half written, the error is logged once and the old value is kept.
+//! because a file is half written, the error is logged once and the old value is kept, unless there is a
+//! fallback.
 
 use std::{
     fmt,
@@ -25,13 +26,15 @@ type Make<T> = dyn Fn(&[Vec<u8>]) -> Result<T, Error> + Send + Sync;
 pub struct Reloading<T> {
     files: Vec<PathBuf>,
     make: Box<Make<T>>,
+    /// The value while the files are unusable.
+    fallback: Option<Arc<T>>,
     state: Mutex<State<T>>,
 }
 
 struct State<T> {
     value: Arc<T>,
-    /// The most recently loaded or rejected contents.
-    contents: Vec<Vec<u8>>,
+    /// The most recently loaded or rejected contents. `None` while a file cannot be read.
+    contents: Option<Vec<Vec<u8>>>,
     checked_at: Instant,
 }
 
@@ -43,8 +46,14 @@ impl<T> Reloading<T> {
     ) -> Result<Self, Error> {
         let contents = read(&files)?;
         let value = Arc::new(make(&contents)?);
-        let state = Mutex::new(State { value, contents, checked_at: Instant::now() });
-        Ok(Self { files, make: Box::new(make), state })
+        let state = Mutex::new(State { value, contents: Some(contents), checked_at: Instant::now() });
+        Ok(Self { files, make: Box::new(make), fallback: None, state })
+    }
+
+    /// Uses this value while a file is missing or unusable, for files whose old contents must not stay in use.
+    #[must_use]
+    pub fn with_fallback(self, value: T) -> Self {
+        Self { fallback: Some(Arc::new(value)), ..self }
     }
 
     /// The current value. Checks the files first if the last check was a few seconds ago.
@@ -64,27 +73,26 @@ impl<T> Reloading<T> {
     fn check_files(&self, state: &mut State<T>) {
         state.checked_at = Instant::now();
         let file = self.files.first().map(|file| file.display());
-        let contents = match read(&self.files) {
-            Ok(contents) => contents,
-            Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to reread file");
-                return;
-            }
-        };
-        if contents == state.contents {
+        let contents = read(&self.files);
+        if contents.as_ref().ok() == state.contents.as_ref() {
             return;
         }
-        match (self.make)(&contents) {
+        state.contents = contents.as_ref().ok().cloned();
+        match contents.and_then(|contents| (self.make)(&contents)) {
             Ok(value) => {
                 state.value = Arc::new(value);
                 tracing::info!(file = file.map(tracing::field::display), "reloaded changed files");
             }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::error!(error, "failed to load changed files; keeping their previous contents");
+                if let Some(fallback) = &self.fallback {
+                    state.value = Arc::clone(fallback);
+                    tracing::error!(error, "failed to load changed files; their contents no longer apply");
+                } else {
+                    tracing::error!(error, "failed to load changed files; keeping their previous contents");
+                }
             }
         }
-        state.contents = contents;
     }
 }
 

@@ -175,7 +175,9 @@ impl AgentContext {
             self.metrics.reject(refusal.name());
             let what = match refusal {
                 AuthError::NoToken => "the agent sent no token",
-                AuthError::UnknownToken | AuthError::Starting => "the agent's token is unknown",
+                AuthError::UnknownToken | AuthError::Starting | AuthError::Locked => {
+                    "the agent's token is unknown"
+                }
                 AuthError::Expired | AuthError::SessionEnded => "the agent's token has expired",
                 AuthError::Scope => "the agent's token does not have the scope agent",
             };

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::cluster_secret::{Purpose, Secret};
 
 const KEY_PREFIX: &str = "logout/";
+/// The logout that applies to every principal.
+const KEY_OF_ALL: &str = "logout/*";
 
 /// The Unix time in milliseconds up to which each principal's sessions have ended.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -20,7 +22,7 @@ pub(super) struct Logouts(BTreeMap<String, u64>);
 
 impl Logouts {
     pub(super) fn last_ms(&self, principal: &Principal) -> u64 {
-        self.0.get(&key(principal)).copied().unwrap_or(0)
+        self.0.get(&key(principal)).max(self.0.get(KEY_OF_ALL)).copied().unwrap_or(0)
     }
 }
 
@@ -83,6 +85,11 @@ pub(crate) fn plan_logout(settings: &SettingsMap, principal: &Principal, time_ms
     // A node whose clock is behind starts sessions just after the previous logout.
     let previous: u64 = settings.get(&key).and_then(|body| body.parse().ok()).unwrap_or(0);
     (key, Some(time_ms.max(previous + 1).to_string()))
+}
+
+/// The write that ends everybody's sessions that have started until `time_ms`.
+pub(crate) fn plan_logout_of_all(time_ms: u64) -> Write {
+    (KEY_OF_ALL.to_owned(), Some(time_ms.to_string()))
 }
 
 #[cfg(test)]

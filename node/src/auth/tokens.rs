@@ -2,7 +2,8 @@
 //!
 //! A token is either in this node's tokens file or in the replicated settings ([`cluster`]). Both hold names,
 //! scopes and digests: a token is shown once, on creation, and is never stored or logged. When it is deleted
-//! or expires, the streams that were opened with it are closed.
+//! or expires, the streams that were opened with it are closed. While the file is missing or invalid, none of
+//! its tokens are accepted, since the edit that broke it may have been a revocation.
 
 pub(crate) mod cluster;
 
@@ -69,7 +70,12 @@ impl Sources {
         let cluster =
             self.cluster.as_ref().map_or(Err(AuthError::Starting), |it| it.allows(presented, scope));
         match self.file.allows(presented, scope) {
-            Err(AuthError::UnknownToken) => cluster,
+            Err(AuthError::UnknownToken) => match cluster {
+                Err(AuthError::UnknownToken) if self.file.is_locked && Scope::Ingest.includes(scope) => {
+                    Err(AuthError::Locked)
+                }
+                cluster => cluster,
+            },
             file => file,
         }
     }
@@ -106,10 +112,10 @@ impl SharedTokens {
                 let is_same = |(old, new): (&Token, &Token)| {
                     (&old.name, &old.stored, old.is_expired) == (&new.name, &new.stored, new.is_expired)
                 };
-                let is_changed = sources.cluster.as_ref().is_none_or(|Tokens { tokens: old }| {
+                let is_changed = sources.cluster.as_ref().is_none_or(|Tokens { tokens: old, .. }| {
                     old.len() != tokens.len() || !old.iter().zip(&tokens).all(is_same)
                 });
-                sources.cluster = Some(Tokens { tokens });
+                sources.cluster = Some(Tokens { tokens, is_locked: false });
                 std::mem::replace(&mut sources.logouts, logouts) != sources.logouts || is_changed
             });
         };
@@ -226,6 +232,8 @@ impl Grant {
 #[derive(Debug)]
 pub(crate) struct Tokens {
     tokens: Vec<Token>,
+    /// The file is missing or invalid.
+    is_locked: bool,
 }
 
 #[derive(Debug)]
@@ -249,6 +257,8 @@ pub(crate) enum AuthError {
     SessionEnded,
     /// The token is not in the file, and the cluster's tokens are not loaded yet.
     Starting,
+    /// A sender's token may be in the file, which is missing or invalid. The sender must keep its data.
+    Locked,
     Scope,
 }
 
@@ -261,6 +271,7 @@ impl AuthError {
             Self::Expired => "expired_token",
             Self::SessionEnded => "session_ended",
             Self::Starting => "starting",
+            Self::Locked => "locked",
             Self::Scope => "scope",
         }
     }
@@ -287,12 +298,13 @@ impl Tokens {
     /// Loads `http.tokens_file` and reloads it whenever it changes.
     pub(crate) fn load(file: PathBuf) -> Result<Reloading<Self>, Error> {
         let path = file.clone();
-        Reloading::load(vec![file], move |contents| {
+        let tokens = Reloading::load(vec![file], move |contents| {
             let content = contents.first().map(Vec::as_slice).unwrap_or_default();
             let failed = |reason: String| Error::Content { path: path.clone(), reason };
             let text = std::str::from_utf8(content).map_err(|error| failed(error.to_string()))?;
             Self::parse(text).map_err(|error| failed(format!("{error:#}")))
-        })
+        })?;
+        Ok(tokens.with_fallback(Self { tokens: Vec::new(), is_locked: true }))
     }
 
     fn parse(text: &str) -> anyhow::Result<Self> {
@@ -320,7 +332,7 @@ impl Tokens {
                 stored: None,
             });
         }
-        Ok(Self { tokens })
+        Ok(Self { tokens, is_locked: false })
     }
 
     /// Checks that the `Authorization` header grants `scope`.
@@ -509,6 +521,26 @@ mod tests {
         fs::write(&file, "").unwrap();
         tokens.reload();
         assert_eq!(check(&tokens.get(), &token, Scope::Read), Err(AuthError::UnknownToken));
+    }
+
+    #[test]
+    fn an_invalid_or_deleted_file_grants_nothing_until_it_is_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("tokens.toml");
+        let digest = Digest::of(create(&file, "a", &[Scope::Admin]).unwrap().as_bytes());
+        let (tokens, valid) = (Tokens::load(file.clone()).unwrap(), fs::read(&file).unwrap());
+        let verdicts = || {
+            tokens.reload();
+            let cluster = Some(Tokens::parse("").unwrap());
+            let sources = Sources { file: tokens.get(), cluster, logouts: Logouts::default() };
+            [Scope::Read, Scope::IngestLoki].map(|scope| sources.allows(&digest, scope).err())
+        };
+        for broken in [Some("[[token]\n"), None] {
+            broken.map_or_else(|| fs::remove_file(&file), |text| fs::write(&file, text)).unwrap();
+            assert_eq!(verdicts(), [Some(AuthError::UnknownToken), Some(AuthError::Locked)], "{broken:?}");
+            fs::write(&file, &valid).unwrap();
+            assert_eq!(verdicts(), [None, None]);
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use metaflow_cli::{Client, Failure, aligned, print, print_local_result};
 use metaflow_schema::retention::Signal;
 use reqwest::Method;
 
-use crate::backup::Name;
+use crate::backup::{Name, revocations::Withheld};
 use crate::clock;
 use crate::config::{self, Config, Size};
 use crate::server::restore::{self, Restored};
@@ -39,6 +39,9 @@ pub(super) struct Restore {
     /// Restore only cluster settings, tokens and the audit log, and leave the store as it is.
     #[arg(long)]
     settings_only: bool,
+    /// Restore the tokens even if the backup location does not show which were revoked after the backup.
+    #[arg(long)]
+    keep_tokens: bool,
 }
 
 pub(super) async fn backup(client: &Client, Backup { full, without_rows }: Backup) -> Result<(), Failure> {
@@ -61,19 +64,39 @@ pub(super) async fn backup(client: &Client, Backup { full, without_rows }: Backu
 }
 
 pub(super) async fn restore(arguments: Restore) -> Result<(), Failure> {
-    let Restore { name, config, data_dir, settings_only } = arguments;
+    let Restore { name, config, data_dir, settings_only, keep_tokens } = arguments;
     let work = async {
         let config = config::load(config.as_deref(), data_dir)?;
-        let restored = restore::restore(&config, &name, settings_only).await?;
+        let restored = restore::restore(&config, &name, settings_only, keep_tokens).await?;
+        let tokens = report_tokens(&restored.withheld);
         if settings_only {
-            return Ok(format!("restored the settings in {name} to {}\n", config.data_dir.display()));
+            return Ok(format!("restored the settings in {name} to {}\n{tokens}", config.data_dir.display()));
         }
-        Ok(report(&config, &name, restored))
+        Ok(report(&config, &name, restored) + &tokens)
     };
     print_local_result(Box::pin(work).await)
 }
 
-fn report(config: &Config, name: &Name, Restored { manifest, tables, has_kept_state }: Restored) -> String {
+fn report_tokens(Withheld { revoked, unverified }: &Withheld) -> String {
+    let mut text = String::new();
+    if !revoked.is_empty() {
+        text += &format!("these tokens were revoked after the backup, and stay so: {}\n", revoked.join(", "));
+    }
+    if !unverified.is_empty() {
+        text += &format!(
+            "these tokens were not restored, because the backup location does not show whether they were \
+             revoked: {}; create them again, or restore again with --keep-tokens\n",
+            unverified.join(", ")
+        );
+    }
+    text
+}
+
+fn report(
+    config: &Config,
+    name: &Name,
+    Restored { manifest, tables, has_kept_state, .. }: Restored,
+) -> String {
     let rows: Vec<_> = tables.into_iter().map(|(name, rows)| vec![name, rows.to_string()]).collect();
     let mut lines = vec![match (has_kept_state, manifest.pages) {
         (true, _) => format!("restored {name}, and kept this node's settings and WAL"),

@@ -8,6 +8,7 @@ use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use metaflow_actors::local_state::Disk;
+use metaflow_actors::metadata::{dictionary::NodeId, records::Records};
 use metaflow_actors::store::{BackupLocation, StateTable, Store, Upkeep};
 use metaflow_schema::retention::Signal;
 use tokio::task::spawn_blocking;
@@ -15,8 +16,10 @@ use tokio::task::spawn_blocking;
 use super::{DataDir, shards, start::open_store};
 use crate::backup::{
     Name, explain,
+    revocations::{self, Withheld},
     state::{self, Manifest},
 };
+use crate::clock;
 use crate::config::{self, Config};
 
 /// What was restored.
@@ -26,13 +29,16 @@ pub(crate) struct Restored {
     pub(crate) tables: Vec<(String, u64)>,
     /// Whether the node had its own state, which was left as it is.
     pub(crate) has_kept_state: bool,
+    pub(crate) withheld: Withheld,
 }
 
-/// With `is_settings_only`, restores only what all nodes share, and leaves the store's tables alone.
+/// With `is_settings_only`, restores only what all nodes share, and leaves the store's tables alone. With
+/// `keeps_tokens`, also restores the tokens of which the location cannot show that they are still valid.
 pub(crate) async fn restore(
     config: &Config,
     name: &Name,
     is_settings_only: bool,
+    keeps_tokens: bool,
 ) -> anyhow::Result<Restored> {
     check_owner(&config.data_dir)?;
     let dir = DataDir::acquire_for_restore(&config.data_dir)?;
@@ -42,7 +48,8 @@ pub(crate) async fn restore(
         config.data_dir.display()
     );
     let (engine, store) = open_store(config, &dir).await?;
-    let restore = Restore { config, dir: &dir, store: &store, name: name.to_string(), is_settings_only };
+    let restore =
+        Restore { config, dir: &dir, store: &store, name: name.to_string(), is_settings_only, keeps_tokens };
     let restored = restore.run().await;
     if let Some(engine) = engine {
         engine.stop().await;
@@ -56,6 +63,7 @@ struct Restore<'a> {
     store: &'a Store,
     name: String,
     is_settings_only: bool,
+    keeps_tokens: bool,
 }
 
 impl Restore<'_> {
@@ -108,13 +116,15 @@ impl Restore<'_> {
                 "the restore is incomplete: empty the store, and retry with this or another backup",
             )?;
         }
+        let mut withheld = Withheld::default();
         if !has_kept_state {
-            self.restore_state(table, &manifest).await.context("failed to restore the node's state")?;
+            let restored = self.restore_state(location, table, &manifest).await;
+            withheld = restored.context("failed to restore the node's state")?;
         }
         if !self.is_settings_only {
             self.dir.set_restoring(false)?;
         }
-        Ok(Restored { manifest, tables, has_kept_state })
+        Ok(Restored { manifest, tables, has_kept_state, withheld })
     }
 
     async fn check_store(&self, manifest: &Manifest) -> anyhow::Result<()> {
@@ -148,7 +158,12 @@ impl Restore<'_> {
     }
 
     /// The state appears whole or not at all, so that a later attempt does not keep half of it.
-    async fn restore_state(&self, table: &StateTable, manifest: &Manifest) -> anyhow::Result<()> {
+    async fn restore_state(
+        &self,
+        location: &BackupLocation,
+        table: &StateTable,
+        manifest: &Manifest,
+    ) -> anyhow::Result<Withheld> {
         let partial = self.dir.database().with_extension("partial");
         match fs::remove_dir_all(&partial) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -157,9 +172,13 @@ impl Restore<'_> {
         let path = partial.clone();
         let disk = spawn_blocking(move || Disk::open(&path)).await??;
         state::load(table, manifest, &disk, self.is_settings_only).await?;
-        drop(disk);
+        let own = NodeId::new(self.config.node_id).context("node_id is out of range")?;
+        let records = spawn_blocking(move || Records::open(disk, own, clock::milliseconds)).await??;
+        // This also closes the database.
+        let withheld = revocations::withhold(location, &self.name, records, self.keeps_tokens).await?;
         fs::rename(partial, self.dir.database())?;
-        Ok(fs::File::open(&self.dir.path)?.sync_all()?)
+        fs::File::open(&self.dir.path)?.sync_all()?;
+        Ok(withheld)
     }
 }
 

@@ -89,11 +89,15 @@ pub(crate) async fn run(
     }
 }
 
-pub(super) fn print_revoked(Revoked { missing }: &Revoked) -> Result<(), Failure> {
+pub(super) fn print_revoked(Revoked { missing, backup_error }: &Revoked) -> Result<(), Failure> {
     print("revoked\n")?;
-    describe(missing).map_or(Ok(()), |nodes| {
-        Err(Failure::Degraded(format!("{nodes} did not respond and may accept it until back in contact")))
-    })
+    let unreached = describe(missing)
+        .map(|nodes| format!("{nodes} did not respond and may accept it until back in contact"));
+    let unsaved = backup_error.as_ref().map(|error| {
+        format!("a restore would undo this until a node has saved it in the backup location: {error}")
+    });
+    let problems = Vec::from_iter(unreached.into_iter().chain(unsaved));
+    if problems.is_empty() { Ok(()) } else { Err(Failure::Degraded(problems.join("; "))) }
 }
 
 fn row(token: &Token, format: Format) -> Object {

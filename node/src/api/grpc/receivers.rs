@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::{AgentContext, caller::Caller};
 use crate::api::receivers::{Sender, SenderAddress, credentials};
+use crate::auth::tokens::AuthError;
 
 type Chunks = BoxStream<'static, Result<Bytes, Status>>;
 
@@ -51,6 +52,10 @@ fn authorize(
     let scope = credentials::scope(call.protocol());
     let grant = tokens.authorize(presented.as_deref(), scope).map_err(|error| {
         context.receivers.metrics.refused(call.protocol(), error.name());
+        // Senders retry on this status.
+        if error == AuthError::Locked {
+            return Status::unavailable("the node's tokens file is missing or invalid");
+        }
         Status::unauthenticated(format!("a token with the scope ingest or {scope} is required"))
     })?;
     Ok((

@@ -120,7 +120,7 @@ async fn end_sessions(
 ) -> Result<Response, Response> {
     let time_ms = clock::milliseconds().max(started_ms);
     let plan = move |kept: &_| Ok(vec![sessions::plan_logout(kept, &principal, time_ms)]);
-    Ok(json(StatusCode::OK, &Revoked { missing: change(services, fleet, plan).await? }))
+    Ok(json(StatusCode::OK, &Revoked { missing: change(services, fleet, plan).await?, backup_error: None }))
 }
 
 /// Returns the value of `Set-Cookie`.

@@ -8,6 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::{Digest, TOKENS_MAX, Token, check_name};
 
 const KEY_PREFIX: &str = "token/";
+/// Followed by a name: the digests of its revoked tokens, newest first and separated by spaces.
+const REVOKED_PREFIX: &str = "token-revoked/";
+/// Followed by a region and a name: the list that the region's backup location has.
+const SAVED_PREFIX: &str = "token-saved/";
+/// A digest is needed only until it is saved, which normally takes a second.
+const REVOKED_MAX: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenError {
@@ -31,8 +37,6 @@ pub(super) struct Stored {
 
 /// The tokens in the settings. One that only a newer release can parse grants nothing.
 pub(super) fn from_settings(settings: &SettingsMap, now: u32) -> Vec<Token> {
-    let bodies = settings.range(KEY_PREFIX.to_owned()..);
-    let named = bodies.map_while(|(key, body)| Some((key.strip_prefix(KEY_PREFIX)?, body)));
     let token = |(name, body): (&str, &String)| {
         let stored: Stored = serde_json::from_str(body).ok()?;
         Some(Token {
@@ -44,7 +48,7 @@ pub(super) fn from_settings(settings: &SettingsMap, now: u32) -> Vec<Token> {
             stored: Some(stored),
         })
     };
-    named.filter_map(token).collect()
+    named(settings, KEY_PREFIX).filter_map(token).collect()
 }
 
 /// The write that adds `token`. It may replace an expired one.
@@ -88,22 +92,75 @@ pub(crate) fn plan_create(
         expires: expires_in_seconds.map(|seconds| now.saturating_add(seconds)),
     };
     let body = serde_json::to_string(&stored).expect("strings and numbers serialize to JSON");
-    Ok(vec![(format!("{KEY_PREFIX}{name}"), Some(body))])
+    Ok(vec![(key(name), Some(body))])
 }
 
 pub(crate) fn plan_revoke(settings: &SettingsMap, name: &str) -> Result<Vec<Write>, TokenError> {
-    let key = format!("{KEY_PREFIX}{name}");
-    if settings.contains_key(&key) {
-        Ok(vec![(key, None)])
-    } else {
-        Err(TokenError::Unknown(name.to_owned()))
+    let body = settings.get(&key(name)).ok_or_else(|| TokenError::Unknown(name.to_owned()))?;
+    let (list, digest) = (format!("{REVOKED_PREFIX}{name}"), digest(body));
+    let earlier = settings.get(&list).into_iter().flat_map(|list| list.split_whitespace());
+    let digests = Vec::from_iter(digest.as_deref().into_iter().chain(earlier).take(REVOKED_MAX));
+    Ok(vec![(key(name), None), (list, Some(digests.join(" ")))])
+}
+
+/// The key of a token's setting.
+pub(crate) fn key(name: &str) -> String {
+    format!("{KEY_PREFIX}{name}")
+}
+
+/// The name and the digest of each token.
+pub(crate) fn digests(settings: &SettingsMap) -> Vec<(String, String)> {
+    named(settings, KEY_PREFIX).filter_map(|(name, body)| Some((name.to_owned(), digest(body)?))).collect()
+}
+
+/// The digests of the revoked tokens that a region's backup location lacks, and the writes that confirm that
+/// it has them.
+pub(crate) fn unsaved_revocations(settings: &SettingsMap, region: &str) -> (Vec<String>, Vec<Write>) {
+    let (mut digests, mut confirmations) = (Vec::new(), Vec::new());
+    for (name, revoked) in named(settings, REVOKED_PREFIX) {
+        let key = format!("{SAVED_PREFIX}{region}/{name}");
+        let saved = settings.get(&key).map_or("", String::as_str);
+        if saved != revoked {
+            digests.extend(revoked.split_whitespace().filter(|it| !saved.contains(it)).map(str::to_owned));
+            confirmations.push((key, Some(revoked.clone())));
+        }
     }
+    (digests, confirmations)
+}
+
+/// The settings with this prefix, by the rest of their key.
+fn named<'a>(settings: &'a SettingsMap, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a String)> {
+    settings.range(prefix.to_owned()..).map_while(move |(key, body)| Some((key.strip_prefix(prefix)?, body)))
+}
+
+/// The digest in a token's setting, even if only a newer release can parse its scopes.
+fn digest(body: &str) -> Option<String> {
+    let body: serde_json::Value = serde_json::from_str(body).ok()?;
+    Digest::from_hex(body.get("sha256")?.as_str()?).map(Digest::to_hex)
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::{AuthError, Tokens};
     use super::*;
+
+    #[test]
+    fn each_region_saves_each_revocation_once_even_if_the_name_is_reused() {
+        let request = CreateToken { name: "ci".into(), scopes: vec![Scope::Read], expires_in_seconds: None };
+        let (mut kept, mut revoked) = (SettingsMap::new(), Vec::new());
+        for token in ["mf_1", "mf_2"] {
+            let created = plan_create(&kept, &request, token, "", 0).unwrap();
+            settings::apply(&mut kept, created);
+            let writes = plan_revoke(&kept, "ci").unwrap();
+            settings::apply(&mut kept, writes);
+            revoked.insert(0, Digest::of(token.as_bytes()).to_hex());
+            let (unsaved, confirmations) = unsaved_revocations(&kept, "eu");
+            assert_eq!(unsaved, revoked[..1]);
+            settings::apply(&mut kept, confirmations);
+        }
+        assert_eq!(unsaved_revocations(&kept, "eu"), (vec![], vec![]));
+        assert_eq!(unsaved_revocations(&kept, "us").0, revoked);
+    }
 
     #[test]
     fn token_lasts_until_its_expiry_and_only_then_frees_its_name() {
@@ -114,7 +171,8 @@ mod tests {
         assert!(!format!("{writes:?}").contains("secret"));
         settings::apply(&mut kept, writes);
         let check = |now, scope| {
-            Tokens { tokens: from_settings(&kept, now) }.check(Some(b"Bearer mf_secret"), scope).map(drop)
+            let tokens = Tokens { tokens: from_settings(&kept, now), is_locked: false };
+            tokens.check(Some(b"Bearer mf_secret"), scope).map(drop)
         };
         assert_eq!(check(109, Scope::Read), Ok(()));
         assert_eq!(check(109, Scope::Admin), Err(AuthError::Scope));

@@ -356,6 +356,11 @@ pub(crate) fn token_error_response(refusal: AuthError, scope: Scope) -> Response
         AuthError::Starting => {
             (StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting".to_owned())
         }
+        AuthError::Locked => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            OptStatus::ServerError,
+            "the node's tokens file is missing or invalid".to_owned(),
+        ),
         AuthError::Scope => (
             StatusCode::FORBIDDEN,
             OptStatus::Forbidden,

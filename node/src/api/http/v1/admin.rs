@@ -8,6 +8,7 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::metadata::records::settings::{SettingsMap, Write};
+use metaflow_actors::store::Store;
 use metaflow_api::OptStatus;
 use metaflow_api::admin::{
     AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, RevokeToken, Revoked,
@@ -22,7 +23,7 @@ use crate::api::http::{
     middleware::authorization::Identity,
 };
 use crate::auth::tokens::{self, SharedTokens, cluster::TokenError};
-use crate::backup::StartError;
+use crate::backup::{StartError, revocations};
 use crate::clock;
 use crate::cluster::{admission, fleet::Fleet};
 
@@ -75,6 +76,7 @@ async fn create_token(
 async fn revoke_token(
     State(services): State<Services>,
     fleet: Fleet,
+    store: Store,
     request: Result<Json<RevokeToken>, JsonRejection>,
 ) -> Result<Response, Response> {
     let Json(RevokeToken { name }) = request.map_err(rejected)?;
@@ -86,7 +88,9 @@ async fn revoke_token(
         planned => planned,
     };
     let missing = change(&services, &fleet, plan).await?;
-    Ok(json(StatusCode::OK, &Revoked { missing }))
+    let saved = revocations::save(&store, fleet.dictionary.records()).await;
+    let backup_error = saved.err().map(|error| format!("{error:#}"));
+    Ok(json(StatusCode::OK, &Revoked { missing, backup_error }))
 }
 
 /// Changes the tokens or logouts on all nodes. Returns those that were not reached.
