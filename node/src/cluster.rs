@@ -11,4 +11,5 @@ pub(crate) mod losses;
 pub mod membership;
 pub(crate) mod peers;
 pub(crate) mod placement;
+pub(crate) mod removals;
 pub(crate) mod stores;

@@ -112,6 +112,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             membership.leave().await;
             return Ok(());
         }
+        error = removal(&config, &membership) => Err(error),
     };
     let started = started?;
     membership.set_state(State::Ready);
@@ -120,6 +121,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let cause = tokio::select! {
         signal = signals.next() => signal,
         () = wiring.http.lifecycle.drain_requested() => DRAIN,
+        // It must write nothing more, so it ends as in a crash. Agents send their batches to other nodes.
+        error = removal(&config, &membership) => return Err(error),
     };
     tracing::info!(cause, "stopping");
     tokio::select! {
@@ -130,14 +133,24 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if cause == DRAIN {
         tokio::time::sleep(DRAIN_LINGER).await;
     }
-    stop_http.cancel();
-    // Remaining requests have either been answered or failed when ClickHouse stopped. Slow clients must not
-    // delay the exit.
-    if tokio::time::timeout(HTTP_SHUTDOWN_TIMEOUT, http).await.is_err() {
-        tracing::warn!("closing HTTP connections that are still open at shutdown");
-    }
+    close_http(&stop_http, http).await;
     tracing::info!("stopped");
     Ok(())
+}
+
+async fn close_http(stop: &CancellationToken, server: JoinHandle<()>) {
+    stop.cancel();
+    // Remaining requests have either been answered or failed when ClickHouse stopped. Slow clients must not
+    // delay the exit.
+    if tokio::time::timeout(HTTP_SHUTDOWN_TIMEOUT, server).await.is_err() {
+        tracing::warn!("closing HTTP connections that are still open at shutdown");
+    }
+}
+
+/// Resolves when this node learns that an operator has removed it.
+async fn removal(config: &Config, membership: &Membership) -> anyhow::Error {
+    membership.removed().await;
+    anyhow::anyhow!(metaflow_actors::store::removal_message(config.node_id.into()))
 }
 
 fn log_ready(config: &Config, scheme: &str, http: SocketAddr, grpc: SocketAddr) {

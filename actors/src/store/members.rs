@@ -77,6 +77,8 @@ impl Upkeep {
     /// Does what is due. [`Error::Setup`] means that the node's configuration does not fit the store.
     pub async fn run(&mut self) -> Result<(), Error> {
         let resolved = self.resolve().await;
+        // Before any write: a migration would give the dictionary this node's password, which may be old.
+        self.store.ensure_admitted()?;
         let topology = self.store.topology();
         let prepared = join_all(topology.own_servers().map(|(url, _)| self.store.prepare(url))).await;
         let recorded = self.store.record_members().await;

@@ -157,7 +157,7 @@ pub struct Move {
     pub copies: usize,
 }
 
-/// The nodes that removed the dead node, and those that could not be notified.
+/// The nodes that know of a removal or readmission, and those that could not be notified.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Removed {

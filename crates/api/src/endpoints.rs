@@ -161,10 +161,10 @@ endpoints! {
     MEMBERS: Get "/v1/cluster/members", NoParams => Members;
     /// One node, as seen by this node.
     MEMBER: Get "/v1/cluster/members/{node}", NoParams => MemberReport;
-    /// Removes a dead node from every node's member list.
+    /// Removes a node from the cluster for good. One that is running or not listed needs `force`.
     REMOVE_MEMBER: Delete "/v1/cluster/members/{node}", MemberOptions => Removed;
-    /// Removes a dead node from this node's member list only. Nodes call this on each other.
-    FORGET_MEMBER: Post "/v1/forget/{node_id}/{generation}", NoParams => NoContent;
+    /// Undoes the removal of the node with this ID.
+    READMIT_MEMBER: Post "/v1/cluster/members/{node}/readmit", NoParams => Removed;
     /// Drains and stops a node. Responds with 202 while the drain continues, and with 409 if it is unsafe.
     DRAIN: Post "/v1/cluster/members/{node}/drain", MemberOptions => DrainPlan;
     /// Why an agent is assigned to its node.

@@ -82,7 +82,7 @@ fn routes() -> Router<Services> {
         .route(endpoints::MEMBERS.path, get(api::members))
         .route(endpoints::MEMBER.path, get(member::show).delete(member::remove))
         .route(endpoints::DRAIN.path, post(member::drain))
-        .route(endpoints::FORGET_MEMBER.path, post(member::forget))
+        .route(endpoints::READMIT_MEMBER.path, post(member::readmit))
         .route(endpoints::CLUSTER_STATUS.path, get(overview::overview))
         .route(endpoints::CLUSTER_REACHABILITY.path, get(cluster::reachability))
         .route(endpoints::REACHABILITY.path, get(cluster::local_reachability))

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use metaflow_actors::metadata::dictionary::{ClaimStore as _, NodeId};
-use metaflow_actors::store::{self, Store};
+use metaflow_actors::store::{self, Removals, Store};
 use metaflow_join::authority::{Authority, read, read_certificates};
 use metaflow_join::protocol::{Needs, Node, NodeSettings};
 
@@ -121,11 +121,12 @@ pub(crate) async fn claim_ids(
     Ok(None)
 }
 
-/// Whether an operator has given this ID to a node by hand. One that only ever ran in another shard is
-/// refused when the new node starts.
+/// Whether an operator has given this ID to a node by hand, or removed it. One that only ever ran in another
+/// shard is refused when the new node starts.
 async fn is_configured(store: &Store, view: &View, id: u16) -> Result<bool, store::Error> {
+    let is_known = view.member(id).is_some() || store.removals(Removals::new()).contains_key(&id);
     match NodeId::new(id) {
-        Some(node) if view.member(id).is_none() => Ok(store.id_ranges(node).highest().await?.is_some()),
+        Some(node) if !is_known => Ok(store.id_ranges(node).highest().await?.is_some()),
         _ => Ok(true),
     }
 }

@@ -28,6 +28,7 @@ mod timing;
 mod view;
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
@@ -105,6 +106,7 @@ pub struct Membership {
     shared: Arc<Shared>,
     /// `None` if the node is standalone or has left.
     task: Mutex<Option<JoinHandle<()>>>,
+    removed: CancellationToken,
     /// The gossip thread, which only exists with a real network.
     _thread: GossipThread,
 }
@@ -146,7 +148,7 @@ impl Membership {
         });
         shared.publish_own_view();
         let task = wire.map(|wire| thread.handle().spawn(sessions::supervise(Arc::clone(&shared), wire)));
-        Ok(Self { shared, task: Mutex::new(task), _thread: thread })
+        Ok(Self { shared, task: Mutex::new(task), removed: CancellationToken::new(), _thread: thread })
     }
 
     /// Subscribes to the view. It changes often, because it includes load and clocks, so compare only the
@@ -223,17 +225,25 @@ impl Membership {
         self.update_metadata(|metadata| metadata.load = load);
     }
 
-    /// Removes a dead node from the view, up to the given generation. Returns false if the node is unknown or
-    /// alive.
-    pub(crate) fn forget(&self, node_id: u16, generation: u64) -> bool {
-        if !lock(&self.shared.known_members).forget(node_id, generation) {
-            return false;
+    /// Keeps the nodes that an operator has removed out of the view. This node may be one of them.
+    pub(crate) fn set_removed(&self, mut node_ids: BTreeSet<u16>) {
+        if node_ids.remove(&self.shared.node_id) {
+            self.removed.cancel();
         }
-        self.shared.view.send_modify(|view| {
-            let members = view.members.iter().filter(|member| member.node_id != node_id).cloned();
-            *view = Arc::new(View { members: members.collect(), ..View::clone(view) });
+        lock(&self.shared.known_members).set_removed(node_ids.clone());
+        self.shared.view.send_if_modified(|view| {
+            let is_removed = |member: &Member| node_ids.contains(&member.node_id);
+            let has_changed = view.members.iter().any(is_removed);
+            if has_changed {
+                Arc::make_mut(view).members.retain(|member| !is_removed(member));
+            }
+            has_changed
         });
-        true
+    }
+
+    /// Resolves when this node learns that it has been removed.
+    pub(crate) async fn removed(&self) {
+        self.removed.cancelled().await;
     }
 
     fn update_metadata(&self, change: impl FnOnce(&mut NodeMetadata)) {

@@ -58,6 +58,7 @@ pub(super) async fn follow(
     follower.step().await;
     store.probe_reader().await;
     store.probe_other_shards().await;
+    store.ensure_admitted()?;
     check_node_id(store, config.node_id).await?;
     let (late_rows, store, membership) = (store.report_late_rows(), store.clone(), Arc::clone(membership));
     Ok(tokio::spawn(async move {

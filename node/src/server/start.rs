@@ -9,6 +9,7 @@ use std::{
 use anyhow::Context as _;
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::metadata::records::Records;
 use metaflow_actors::querier;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::store::{self, Credentials, Servers, Store};
@@ -28,7 +29,7 @@ use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::{Load, Membership};
 use crate::cluster::peers::Peers;
-use crate::cluster::{drain, placement};
+use crate::cluster::{drain, placement, removals};
 use crate::config::{self, Config};
 use crate::monitoring::events::Events;
 
@@ -94,8 +95,7 @@ pub(super) async fn start(
     limits::warn_of_lowered_settings(config, &disk, &store).await;
     wiring.http.backups.set(backup::Backups::new(config, disk, store.clone(), pipeline.demand.clone()));
     wiring.http.store.set(store.clone());
-    let settings = pipeline.dictionary.records().settings();
-    let token_changes = wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(settings)));
+    let access = follow_access(wiring, pipeline.dictionary.records(), &store);
     let stop = ShutdownPhases::default();
     let (guides, placement) =
         placement::follow(membership.view(), config.shard().number, pipeline.dictionary.clone());
@@ -138,9 +138,20 @@ pub(super) async fn start(
     let watchers = [placement, replication, rollouts, alerts, rollups, reconciling]
         .into_iter()
         .chain(shards)
-        .chain(token_changes)
+        .chain(access)
         .collect();
     Ok(StartedNode { engine, store, pipeline, grpc, watchers, stop, peers, sessions, streams })
+}
+
+/// Applies the cluster's tokens and removals now, and starts the tasks that follow them.
+fn follow_access(wiring: &Wiring, records: &Records, store: &Store) -> Vec<JoinHandle<()>> {
+    let membership = Arc::clone(&wiring.http.cluster.membership);
+    let mut tasks = vec![
+        tokio::spawn(removals::follow(records, store.clone(), membership)),
+        tokio::spawn(backup::revocations::keep_saved(store.clone(), records.clone())),
+    ];
+    tasks.extend(wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(records.settings()))));
+    tasks
 }
 
 fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::JoinHandle<()> {
@@ -244,11 +255,13 @@ pub(super) async fn open_store(
     }
 }
 
-/// Without a file, the password is empty.
+/// The first line of the file. Others are for store servers during a rotation. Without a file, the password
+/// is empty.
 pub(super) async fn read_password(setting: &str, file: Option<&Path>) -> anyhow::Result<String> {
     let Some(file) = file else { return Ok(String::new()) };
     let text = tokio::fs::read_to_string(file).await;
-    Ok(text.with_context(|| format!("failed to read {setting} {}", file.display()))?.trim_end().to_owned())
+    let text = text.with_context(|| format!("failed to read {setting} {}", file.display()))?;
+    Ok(text.lines().map(str::trim_end).find(|line| !line.is_empty()).unwrap_or_default().to_owned())
 }
 
 async fn log_broken_parts(store: &Store) {

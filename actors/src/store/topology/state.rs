@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use metaflow_engine::regions::Shard;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::store::{Error, number, quoted, row};
+use crate::store::{Error, Removals, number, quoted, row};
 
 /// A repair whose node has not reported for this long is taken over by another.
 const REPAIR_TIMEOUT_SECONDS: u64 = 15;
@@ -116,6 +116,8 @@ pub(in crate::store) struct State {
     /// By node ID, the time of its report in Unix milliseconds, and the first minute of its late rows.
     #[serde(skip)]
     pub(in crate::store) late_rows: BTreeMap<u32, (u64, Option<u32>)>,
+    #[serde(skip)]
+    pub(in crate::store) removals: Removals,
     /// The hash of the damaged parts that have been dealt with.
     #[serde(skip)]
     pub(in crate::store) damage: u64,
@@ -140,6 +142,7 @@ impl State {
                 "repaired" => drop(state.repaired.insert(key, version)),
                 "rollup" => state.rollup_turn = Some((version, json(&value)?)),
                 "late" => drop(state.late_rows.insert(number(&key)?, (version, json(&value)?))),
+                "removal" => drop(state.removals.insert(number(&key)?, json(&value)?)),
                 "damage" => state.damage = json(&value)?,
                 "delay" => state.delay_seconds = (value == "0").then_some(version),
                 "gaps" => {

@@ -1,4 +1,5 @@
-//! `metaflow ctl member`: lists the cluster's nodes as seen by the target node, and drains or removes nodes.
+//! `metaflow ctl member`: lists the cluster's nodes as seen by the target node, and drains, removes or
+//! readmits nodes.
 
 mod drain;
 mod reachability;
@@ -50,14 +51,22 @@ pub enum MemberCommand {
     },
     /// Move a node's agents to other nodes, store its rows and stop it. Exits with 4 if that would be unsafe.
     Drain(Drain),
-    /// Remove a dead node from every node's member list. It rejoins if it comes back.
+    /// Remove a node from the cluster for good. It stops, and does not start again with its node ID.
     Remove {
         /// Node ID or name.
         node: String,
+        /// Also remove a node that is running, or an ID that is no longer listed.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         dry_run: DryRun,
         #[command(flatten)]
         output: Output,
+    },
+    /// Undo a removal, so that a node with this ID can start again.
+    Readmit {
+        /// Node ID.
+        id: u16,
     },
     /// Show gRPC connectivity and latency between nodes. Rows are sources and columns are targets.
     Reachability {
@@ -94,7 +103,14 @@ pub(crate) async fn run(client: &Client, action: MemberCommand) -> Result<(), Fa
             view.run(async |format| one(&object(&show(client, &node).await?), format)).await
         }
         MemberCommand::Drain(arguments) => drain::run(client, arguments).await,
-        MemberCommand::Remove { node, dry_run, output } => remove(client, &node, dry_run, output).await,
+        MemberCommand::Remove { node, force, dry_run, output } => {
+            remove(client, &node, MemberOptions { dry_run: dry_run.dry_run, force }, output).await
+        }
+        MemberCommand::Readmit { id } => {
+            let readmitted = client.call_member(&v1::READMIT_MEMBER, &id.to_string(), &NoParams {}).await?;
+            crate::print(&format!("{} can start again\n", readmitted.name))?;
+            check_notified(&readmitted)
+        }
         MemberCommand::Reachability { view } => {
             view.run(async |format| reachability::fetch(client, format).await).await
         }
@@ -105,15 +121,20 @@ async fn show(client: &Client, node: &str) -> Result<MemberReport, Failure> {
     client.call_member(&v1::MEMBER, segment(node)?, &NoParams {}).await
 }
 
-async fn remove(client: &Client, node: &str, dry_run: DryRun, output: Output) -> Result<(), Failure> {
-    let options = MemberOptions { dry_run: dry_run.dry_run, force: false };
+async fn remove(client: &Client, node: &str, options: MemberOptions, output: Output) -> Result<(), Failure> {
     let removed = client.call_member(&v1::REMOVE_MEMBER, segment(node)?, &options).await?;
-    crate::print(&removal(&removed, dry_run.dry_run, output.format)?)?;
-    let failed = removed.failed;
+    crate::print(&removal(&removed, options.dry_run, output.format)?)?;
+    check_notified(&removed)
+}
+
+fn check_notified(Removed { failed, .. }: &Removed) -> Result<(), Failure> {
     if failed.is_empty() {
         return Ok(());
     }
-    Err(Failure::Degraded(format!("failed to notify some nodes: {}", failed.join("; "))))
+    Err(Failure::Degraded(format!(
+        "these have not received the change, and will get it later: {}",
+        failed.join("; ")
+    )))
 }
 
 fn removal(removed: &Removed, is_dry: bool, format: Format) -> Result<String, Failure> {

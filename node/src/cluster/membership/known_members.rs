@@ -85,8 +85,8 @@ pub(super) struct KnownMembers {
     own: u16,
     incarnations: HashMap<Identity, Incarnation>,
     nodes: BTreeMap<u16, Node>,
-    /// Dead nodes removed by an operator, hidden up to the given generation.
-    forgotten: BTreeMap<u16, u64>,
+    /// The nodes that an operator has removed. Gossip may still carry them, and they may even run.
+    removed: BTreeSet<u16>,
     /// Gossip was restarted or paused and is rediscovering the members. Until this time, missing members are
     /// not considered dead.
     rediscovery_until: Option<Instant>,
@@ -101,7 +101,7 @@ impl KnownMembers {
             own,
             incarnations: HashMap::new(),
             nodes: BTreeMap::new(),
-            forgotten: BTreeMap::new(),
+            removed: BTreeSet::new(),
             rediscovery_until: None,
             last_clock: None,
         }
@@ -123,14 +123,10 @@ impl KnownMembers {
         live.map(move |node| (node.member.node_id, now.saturating_duration_since(node.last_seen)))
     }
 
-    /// Hides a dead node until it restarts. Returns false if the node is unknown or alive.
-    pub(super) fn forget(&mut self, node_id: u16, generation: u64) -> bool {
-        if self.nodes.get(&node_id).is_none_or(|node| node.member.live) {
-            return false;
-        }
-        self.nodes.remove(&node_id);
-        self.forgotten.insert(node_id, generation);
-        true
+    /// Hides these other nodes, and no longer any that were hidden before.
+    pub(super) fn set_removed(&mut self, node_ids: BTreeSet<u16>) {
+        self.nodes.retain(|node_id, _| !node_ids.contains(node_id));
+        self.removed = node_ids;
     }
 
     /// Updates the members from a gossip snapshot. `clock_ms` is this node's wall clock, used to estimate
@@ -208,9 +204,7 @@ impl KnownMembers {
         for (identity, start) in &self.incarnations {
             let Some(node_id) = start.node_id else { continue };
             let is_young = now.saturating_duration_since(start.shown) < NEVER_LIVE_GRACE;
-            let forgotten = self.forgotten.get(&node_id);
-            let is_forgotten = !start.live && forgotten.is_some_and(|until| identity.generation <= *until);
-            if is_forgotten || (start.live_since.is_none() && is_young) {
+            if self.removed.contains(&node_id) || (start.live_since.is_none() && is_young) {
                 continue;
             }
             // Prefer an incarnation whose values have arrived.
@@ -255,6 +249,7 @@ impl KnownMembers {
                 by_node.entry(node_id).or_default().push((identity, start));
             }
         }
+        by_node.retain(|node_id, _| !self.removed.contains(node_id));
         let shared = |incarnations: &[(&Identity, &Incarnation)]| {
             let is_running = |start: &Incarnation, since: Option<Instant>| {
                 since.is_some_and(|since| start.last_seen >= since + DUPLICATE_AFTER)

@@ -1,6 +1,6 @@
-//! Endpoints to show, drain and remove a cluster member.
+//! Endpoints to show, drain, remove and readmit a cluster member.
 //!
-//! The path identifies the node by ID or name. Requests about another node are forwarded to it.
+//! The path identifies the node by ID or name. Requests to drain another node are forwarded to it.
 
 use std::{
     sync::Arc,
@@ -12,18 +12,20 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use futures::future::join_all;
+use metaflow_actors::{metadata::dictionary::NodeId, store::Store};
 use metaflow_api::OptStatus;
+use metaflow_api::agents::MissingNode;
 use metaflow_api::cluster::{MemberOptions, Removed};
 use metaflow_wire::ForwardRequest;
+use tokio::task::spawn_blocking;
 
+use super::admin::server_error;
 use crate::api::http::{
     api::{failure, json},
     middleware::forward::{find, forward_request},
 };
 use crate::cluster::client::ClusterClient;
-use crate::cluster::drain;
-use crate::cluster::membership::{self, Member};
+use crate::cluster::{drain, fleet::Fleet, membership, removals};
 use crate::inspect::Inspector;
 use crate::lifecycle::Lifecycle;
 
@@ -85,7 +87,7 @@ async fn drain_self(
     };
     let view = inspector.cluster.view();
     let name = view.member(view.own).map(|own| own.metadata.name.clone()).unwrap_or_default();
-    let plan = match tokio::task::spawn_blocking(move || drain::plan(&view, standing)).await {
+    let plan = match spawn_blocking(move || drain::plan(&view, standing)).await {
         Ok(plan) => plan,
         Err(error) => {
             return failure(StatusCode::INTERNAL_SERVER_ERROR, OptStatus::ServerError, &error.to_string());
@@ -103,67 +105,84 @@ async fn drain_self(
     json(StatusCode::ACCEPTED, &plan)
 }
 
-/// Removes a dead node from every live node's view. It rejoins if it comes back.
+/// Removes a node from the cluster for good.
 pub(crate) async fn remove(
     State(cluster): State<ClusterClient>,
+    fleet: Fleet,
+    store: Store,
     Path(name): Path<String>,
-    Query(options): Query<MemberOptions>,
-) -> Response {
-    let member = match find(&cluster, &name) {
-        Ok(member) => member,
-        Err(refused) => return refused,
+    Query(MemberOptions { dry_run, force }): Query<MemberOptions>,
+) -> Result<Response, Response> {
+    let refuse = |text: String| Err(failure(StatusCode::CONFLICT, OptStatus::Unsafe, &text));
+    let (node_id, name) = match (find(&cluster, &name), name.parse().ok().and_then(NodeId::new)) {
+        (Ok(member), _) if member.node_id == cluster.own_id() => {
+            return refuse(format!("node {name} cannot remove itself: connect to another node"));
+        }
+        (Ok(member), _) if member.live && !force => {
+            let (name, state) = (&member.metadata.name, member.state());
+            return refuse(format!(
+                "node {name} is {state}, not dead; drain it with `metaflow ctl member drain {name}`, or use \
+                 --force to stop it at once"
+            ));
+        }
+        (Ok(member), _) => (member.node_id, member.metadata.name),
+        // The view forgets a node that has left or has been dead for long, which could still come back.
+        (Err(_), Some(node)) if force => (node.get(), format!("node {name}")),
+        (Err(_), Some(_)) => {
+            return refuse(format!("no listed node has the ID {name}; use --force to bar it"));
+        }
+        (Err(unknown), None) => return Err(unknown),
     };
-    let name = &member.metadata.name;
-    if member.live {
-        let state = member.state();
-        let text =
-            format!("node {name} is {state}, not dead; drain it with `metaflow ctl member drain {name}`");
-        return failure(StatusCode::CONFLICT, OptStatus::Unsafe, &text);
+    let mut outcome = Removed { node_id, name, ..Removed::default() };
+    if dry_run {
+        let view = cluster.view();
+        let others = view.live().filter(|other| other.node_id != node_id);
+        outcome.would_notify = others.map(|other| other.metadata.name.clone()).collect();
+        return Ok(json(StatusCode::OK, &outcome));
     }
-    let view = cluster.view();
-    let own = cluster.own_id();
-    let (notified, failed, would_notify) = (vec![], vec![], vec![]);
-    let mut removed = Removed { node_id: member.node_id, name: name.clone(), notified, failed, would_notify };
-    if options.dry_run {
-        removed.would_notify = view.live().map(|other| other.metadata.name.clone()).collect();
-        return json(StatusCode::OK, &removed);
-    }
-    cluster.membership.forget(member.node_id, member.generation);
-    let others: Vec<&Member> = view.live().filter(|other| other.node_id != own).collect();
-    let responses = join_all(others.iter().map(|other| send_forget(&cluster, other, &member))).await;
-    removed.notified.extend(view.member(own).map(|own| own.metadata.name.clone()));
-    for (other, response) in others.iter().zip(responses) {
-        match response {
-            Ok(()) => removed.notified.push(other.metadata.name.clone()),
-            Err(reason) => removed.failed.push(reason),
+    decide(&cluster, &fleet, &store, outcome, true).await
+}
+
+/// Undoes a removal.
+pub(crate) async fn readmit(
+    State(cluster): State<ClusterClient>,
+    fleet: Fleet,
+    store: Store,
+    Path(id): Path<String>,
+) -> Result<Response, Response> {
+    let known = removals::known(&fleet.dictionary.records().settings().borrow(), &store);
+    let removed = Vec::from_iter(known.iter().filter(|(_, it)| it.is_removed).map(|(node_id, _)| *node_id));
+    let Some(node_id) = id.parse().ok().filter(|node_id| removed.contains(node_id)) else {
+        let text = format!("{id:?} is not the ID of a removed node; those are {removed:?}");
+        return Err(failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &text));
+    };
+    let outcome = Removed { node_id, name: format!("node {node_id}"), ..Removed::default() };
+    decide(&cluster, &fleet, &store, outcome, false).await
+}
+
+/// Records the decision about the node in `outcome`, and adds who has received it.
+async fn decide(
+    cluster: &ClusterClient,
+    fleet: &Fleet,
+    store: &Store,
+    mut outcome: Removed,
+    is_removed: bool,
+) -> Result<Response, Response> {
+    let (node_id, records) = (outcome.node_id, fleet.dictionary.records());
+    let (own_records, own_store) = (records.clone(), store.clone());
+    let written =
+        spawn_blocking(move || removals::decide(&own_records, &own_store, node_id, is_removed)).await;
+    let written = written.map_err(|error| server_error(&error.to_string()))?;
+    let written = written.map_err(|error| server_error(&error.to_string()))?;
+    let known = removals::apply(&records.settings().borrow(), store, &cluster.membership);
+    let (missing, recorded) = tokio::join!(fleet.peers.broadcast(written), store.record_removals(&known));
+    for member in cluster.view().live().filter(|member| member.node_id != node_id) {
+        let name = member.metadata.name.clone();
+        match missing.iter().find(|it| it.node_id == member.node_id) {
+            Some(MissingNode { reason, .. }) => outcome.failed.push(format!("node {name}: {reason}")),
+            None => outcome.notified.push(name),
         }
     }
-    json(StatusCode::OK, &removed)
-}
-
-async fn send_forget(cluster: &ClusterClient, other: &Member, dead: &Member) -> Result<(), String> {
-    let request = ForwardRequest {
-        method: "POST".to_owned(),
-        path: format!("/v1/forget/{}/{}", dead.node_id, dead.generation),
-        ..Default::default()
-    };
-    let response = forward_request(cluster, other, request, RESPONSE_TIMEOUT).await?.0;
-    if response.status == 204 {
-        return Ok(());
-    }
-    Err(format!("node {} returned {}", other.metadata.name, response.status))
-}
-
-/// Removes a dead node from this node's view only.
-pub(crate) async fn forget(
-    State(cluster): State<ClusterClient>,
-    Path((node_id, generation)): Path<(u16, u64)>,
-) -> StatusCode {
-    let membership = cluster.membership;
-    let is_known = membership.view().borrow().member(node_id).is_some();
-    if is_known && !membership.forget(node_id, generation) {
-        StatusCode::CONFLICT
-    } else {
-        StatusCode::NO_CONTENT
-    }
+    outcome.failed.extend(recorded.err().map(|error| format!("the store: {error}")));
+    Ok(json(StatusCode::OK, &outcome))
 }

@@ -64,6 +64,18 @@ fn ready_since_starts_when_observed_and_resets_on_interruption() {
 }
 
 #[test]
+fn a_removed_node_is_hidden_dead_or_alive_until_it_is_readmitted() {
+    let mut scenario = Scenario::new();
+    scenario.second(0.0, &[seen(7, 1, true, State::Ready, 7)]);
+    scenario.known_members.set_removed([2].into());
+    assert_eq!(scenario.at(10.0, &[seen(7, 1, false, State::Ready, 7)]).members, []);
+    let restarted = [seen(8, 1, true, State::Ready, 8)];
+    assert_eq!(scenario.at(20.0, &restarted).members, []);
+    scenario.known_members.set_removed([].into());
+    assert_eq!(scenario.second(21.0, &restarted).state(), MemberState::Ready);
+}
+
+#[test]
 fn only_a_new_process_resets_readiness() {
     let mut scenario = Scenario::new();
     let first = scenario.second(0.0, &[seen(7, 1, true, State::Ready, 7)]);
