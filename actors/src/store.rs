@@ -21,6 +21,7 @@ mod lookup;
 mod members;
 mod migrate;
 mod mirror;
+mod privileges;
 mod probes;
 mod ranges;
 pub mod regions;

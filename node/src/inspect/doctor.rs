@@ -9,6 +9,7 @@ mod cardinality;
 mod exporters;
 mod host;
 mod network;
+mod privileges;
 mod queries;
 mod retention;
 mod rollups;
@@ -47,11 +48,13 @@ pub(super) async fn run_checks(
     checks.extend(host::disk(config).await);
     checks.push(host::files(config));
     checks.extend(host::certificates(config));
+    checks.extend(host::tokens_file(config));
     checks.extend(
         store::store(&config.store, has_sandbox, running.clone().map(|running| &running.store)).await,
     );
     if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, querier, .. }) = running {
         checks.extend(store::shards(&membership.view().borrow(), &store.topology()));
+        checks.extend(privileges::checks(store).await);
         checks.extend(fleet.open_losses().map(store::loss));
         checks.extend(store::state(&pipeline.ingester, dictionary));
         checks.push(store::lag(pipeline, config.ingest.lag_max).await);

@@ -1,4 +1,4 @@
-//! Checks on the machine: disk, open files and certificates.
+//! Checks on the machine: disk, open files, certificates and the tokens file.
 
 use std::{
     fs::File,
@@ -10,6 +10,7 @@ use std::{
 use rustix::process::{Resource, getrlimit};
 
 use super::{Check, rules};
+use crate::auth::tokens::Tokens;
 use crate::clock;
 use crate::config::{self, Config};
 
@@ -36,6 +37,13 @@ pub(super) async fn disk(config: &Config) -> Vec<Check> {
     measuring.await.unwrap_or_else(|error| {
         vec![Check::fail("disk space", error.to_string(), "check the node's log output")]
     })
+}
+
+/// Reports a tokens file that is missing or invalid.
+pub(super) fn tokens_file(config: &Config) -> Option<Check> {
+    let error = anyhow::Error::from(Tokens::load(config.http.tokens_file.clone()?).err()?);
+    let advice = "correct the file: until then, its tokens are refused and the node cannot restart";
+    Some(Check::fail("tokens file", format!("{error:#}"), advice))
 }
 
 fn disk_failure(check: &'static str, directory: &Path, error: &std::io::Error) -> Check {
