@@ -50,6 +50,8 @@ pub enum Reason {
     TooOld,
     TooNew,
     TooManySeries,
+    /// It would be stored in the place of another point.
+    Collision,
 }
 
 impl Reason {
@@ -64,6 +66,7 @@ impl Reason {
             Self::TooOld => "too_old",
             Self::TooNew => "too_new",
             Self::TooManySeries => "too_many_series",
+            Self::Collision => "collision",
         }
     }
 }

@@ -6,7 +6,9 @@ mod metrics;
 mod spans;
 
 pub use labels::Labels;
-pub use metrics::{Bucket, Exemplar, Histogram, Metadata, MetricType, STALE_NAN_BITS, Sample, Series};
+pub use metrics::{
+    Bucket, Exemplar, Histogram, Metadata, MetricType, Original, STALE_NAN_BITS, Sample, Series,
+};
 pub use spans::{Attributes, Event, Link, ResourceDetails, Scope, Span, SpanKind, Status};
 
 use crate::{Error, Rejected};

@@ -8,6 +8,7 @@
 //! does no I/O and reads no clock.
 
 mod batches;
+mod collisions;
 mod deltas;
 mod exceptions;
 mod histograms;
@@ -82,6 +83,7 @@ pub struct Intake {
     span_deletions: spans::Deletions,
     instances: Mutex<instances::Instances>,
     deltas: deltas::Deltas,
+    collisions: Mutex<collisions::Collisions>,
 }
 
 /// The result of a conversion.
@@ -133,7 +135,19 @@ impl Intake {
     pub fn new(config: Config) -> Self {
         let series = Mutex::new(series::ActiveSeries::new(config.series_max, config.sender_series_max));
         let (logs, retention, metadata, spans, span_deletions, instances, deltas) = Default::default();
-        Self { config, logs, retention, series, metadata, spans, span_deletions, instances, deltas }
+        let collisions = Mutex::default();
+        Self {
+            config,
+            logs,
+            retention,
+            series,
+            metadata,
+            spans,
+            span_deletions,
+            instances,
+            deltas,
+            collisions,
+        }
     }
 
     /// Rejects items that are older than this, instead of the default retention.

@@ -131,7 +131,7 @@ fn admit<'a>(
     source: Source<'a>,
     range: &RangeInclusive<i64>,
 ) -> Option<Admitted<'a>> {
-    let Series { name, labels, is_delta, interval_ns: _, samples, histograms, exemplars } = series;
+    let Series { name, labels, is_delta, interval_ns: _, original, samples, histograms, exemplars } = series;
     let times = samples.iter().map(|it| it.time_ms).chain(exemplars.iter().map(|it| it.time_ms));
     let seconds =
         times.chain(histograms.iter().map(|it| it.time_ms)).map(|time_ms| time_ms.div_euclid(1_000));
@@ -170,8 +170,15 @@ fn admit<'a>(
             }
         });
     });
+    let state = state.ok()?;
+    if original.is_some()
+        && let Err(problem) = lock(&conversion.intake.collisions).admit(series_id, series, now)
+    {
+        rejected.add(Reason::Collision, items, || format!("{name} {problem}"));
+        return None;
+    }
     let metric_key = fingerprint([name.as_str()]) as u32;
-    Some(Admitted { series, tenant, source, discriminator, metric_key, series_id, state: state.ok()?, bytes })
+    Some(Admitted { series, tenant, source, discriminator, metric_key, series_id, state, bytes })
 }
 
 fn stored_labels<'a>(series: &'a Series, tenant: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {

@@ -63,9 +63,17 @@ impl Redactor<'_> {
         }
         self.identifiers([schema_url, tenant]);
         self.labels(stream, "");
-        for Series { name, labels, is_delta: _, interval_ns: _, samples: _, histograms: _, exemplars } in
-            series
-        {
+        for series in series {
+            let Series {
+                name,
+                labels,
+                is_delta: _,
+                interval_ns: _,
+                original: _,
+                samples: _,
+                histograms: _,
+                exemplars,
+            } = series;
             // In a metric about Kubernetes' secrets, this label is the name of one.
             let is_about_secrets = labels.get("secret").is_some() && name.contains("secret");
             self.labels(labels, if is_about_secrets { "secret" } else { "" });

@@ -124,6 +124,7 @@ fn planted(text: &str) -> Batch {
         labels: pairs(),
         is_delta: false,
         interval_ns: [0; 2],
+        original: None,
         samples: vec![SAMPLE],
         histograms: vec![],
         exemplars: vec![Exemplar { time_ms: SAMPLE.time_ms, value: 1.0, labels: pairs() }],

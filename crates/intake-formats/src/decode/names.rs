@@ -1,8 +1,29 @@
 //! Translates names into the Prometheus and Loki conventions, and level names into severity numbers.
 
 use std::borrow::Cow;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use crate::Labels;
+use crate::{Labels, Original};
+
+/// A hash of what names a series in its own protocol. The order of the parts does not matter.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Spelling(u32);
+
+impl Spelling {
+    pub(crate) fn with(self, part: impl Hash) -> Self {
+        let mut hasher = DefaultHasher::new();
+        part.hash(&mut hasher);
+        Self(self.0.wrapping_add(hasher.finish() as u32))
+    }
+
+    pub(crate) fn with_all(self, parts: impl IntoIterator<Item: Hash>) -> Self {
+        parts.into_iter().fold(self, Self::with)
+    }
+
+    pub(crate) fn at(self, time_ns: i64) -> Original {
+        Original { spelling: self.0, nanos: time_ns.rem_euclid(1_000_000) as u32 }
+    }
+}
 
 /// Replaces what PromQL and LogQL do not accept in an unquoted name with underscores.
 pub(crate) fn escape(name: &str) -> Cow<'_, str> {
@@ -25,7 +46,7 @@ fn escape_unless(name: &str, is_kept: impl Fn(char) -> bool) -> Cow<'_, str> {
 }
 
 /// Escapes the names of `pairs`. Values of names that become equal are joined by `;`, as Prometheus does, so
-/// that different series stay different.
+/// that different series stay different. A [`Spelling`] tells the remaining ones apart.
 pub(crate) fn escape_all<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Labels {
     let mut pairs: Vec<_> = pairs.map(|(name, value)| (escape(name), Cow::Borrowed(value))).collect();
     pairs.sort_by(|a, b| a.0.cmp(&b.0));

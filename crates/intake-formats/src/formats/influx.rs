@@ -4,7 +4,8 @@
 use std::borrow::Cow;
 
 use crate::decode::builder::{Builder, Pairs};
-use crate::decode::{Fault, Result, names};
+use crate::decode::names::{self, Spelling};
+use crate::decode::{Fault, Result};
 use crate::{Labels, LogRecord, Sample};
 
 enum Value<'a> {
@@ -61,13 +62,15 @@ fn add(builder: &mut Builder<'_>, line: Line<'_>, unit_ns: i64, database: &str) 
     // The same series in two databases is two series.
     let has_other = tags.get("db").is_some_and(|tag| !tag.is_empty() && tag != database);
     let labels = [(if has_other { "influx_db" } else { "db" }, database)].into_iter().chain(tags.iter());
+    let spelling = Spelling::default().with(database).with_all(&line.tags);
     let mut has_stream = false;
     for (field, value) in line.fields {
         match value {
             Value::Number(value) => {
                 let name = format!("{}_{field}", line.measurement);
                 let sample = Sample { time_ms: time_ns.div_euclid(1_000_000), value };
-                builder.add_sample(&names::escape_metric(&name), labels.clone(), sample)?;
+                let series = builder.add_sample(&names::escape_metric(&name), labels.clone(), sample)?;
+                series.original = Some(spelling.with([&line.measurement, &field]).at(time_ns));
             }
             Value::Text(text) => {
                 if !std::mem::replace(&mut has_stream, true) {

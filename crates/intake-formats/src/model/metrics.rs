@@ -17,10 +17,21 @@ pub struct Series {
     pub is_delta: bool,
     /// The start and end of a delta in Unix nanoseconds, or 0 if the sender gave none.
     pub interval_ns: [i64; 2],
+    /// Set if the decoder has translated the names or rounded the time. The series then has one point.
+    pub original: Option<Original>,
     /// In the order sent.
     pub samples: Vec<Sample>,
     pub histograms: Vec<Histogram>,
     pub exemplars: Vec<Exemplar>,
+}
+
+/// What told a point from others when it was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Original {
+    /// A hash of its name and labels, which is not to be stored.
+    pub spelling: u32,
+    /// The part of its time that is finer than milliseconds.
+    pub nanos: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -5,9 +5,10 @@ use super::naming;
 use super::values::{self, SPAN_ID_BYTES, TRACE_ID_BYTES};
 use crate::decode::builder::Builder;
 use crate::decode::field::Field;
+use crate::decode::names::{self, Spelling};
 use crate::decode::protobuf::Packing;
-use crate::decode::{Fault, Result, names};
-use crate::{Bucket, Exemplar, Histogram, Labels, MetricType, Reason, STALE_NAN_BITS, Sample};
+use crate::decode::{Fault, Result};
+use crate::{Bucket, Exemplar, Histogram, Labels, MetricType, Original, Reason, STALE_NAN_BITS, Sample};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -26,6 +27,7 @@ struct Point<'a> {
     time_ms: i64,
     is_delta: bool,
     interval_ns: [i64; 2],
+    original: Original,
     /// Flagged as having no recorded value, which ends its series.
     is_stale: bool,
 }
@@ -33,17 +35,19 @@ struct Point<'a> {
 /// Decodes the scopes of one resource.
 pub(super) fn decode(builder: &mut Builder<'_>, resource: &Labels, scopes: Field<'_>) -> Result<()> {
     let identity = naming::identity(resource);
+    let spelling = Spelling::default().with_all(naming::identifying(resource));
     scopes.each(|entry| {
         let [scope, metrics] = entry.fields([(1, "scope"), (2, "metrics")])?;
         let [name, version, attributes] = scope.fields([(1, "name"), (2, "version"), (3, "attributes")])?;
         let mut pairs = values::pairs(builder, attributes)?;
         pairs.extend([("name".into(), name.text()?), ("version".into(), version.text()?)]);
+        let spelling = spelling.with_all(&pairs);
         for (name, _) in &mut pairs {
             *name = format!("otel_scope_{}", names::escape(name)).into();
         }
         pairs.extend(identity.iter().map(|(name, value)| (name.into(), value.into())));
         let shared = builder.attributes(pairs)?;
-        metrics.each(|message| metric(builder, message, &shared))
+        metrics.each(|message| metric(builder, message, &shared, spelling))
     })?;
     target_info(builder, resource, &identity)
 }
@@ -69,7 +73,7 @@ fn target_info(builder: &mut Builder<'_>, resource: &Labels, identity: &Labels) 
     })
 }
 
-fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels) -> Result<()> {
+fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels, spelling: Spelling) -> Result<()> {
     let [name, help, unit, data @ ..] = metric.fields([
         (1, "name"),
         (2, "description"),
@@ -92,13 +96,8 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels) -> Resu
     if name.len().max(unit.len()) > builder.limits.label_bytes_max {
         return builder.item(points.count()?, |_| Err(Fault::item(Reason::LabelTooLong, "name", &name)));
     }
-    let (metric_type, suffix) = match kind {
-        Kind::Gauge if unit == "1" => (MetricType::Gauge, "ratio"),
-        Kind::Sum if is_monotonic.bool()? => (MetricType::Counter, "total"),
-        Kind::Gauge | Kind::Sum => (MetricType::Gauge, ""),
-        Kind::Histogram | Kind::Exponential => (MetricType::Histogram, ""),
-        Kind::Summary => (MetricType::Summary, ""),
-    };
+    let (metric_type, suffix) = type_and_suffix(kind, &unit, is_monotonic)?;
+    let spelling = spelling.with([&name, &unit]);
     let name = naming::metric(&name, &unit, suffix);
     builder.add_metadata(&name, metric_type, &help.text()?, &unit)?;
     let (attributes, flags) = match kind {
@@ -118,13 +117,17 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels) -> Resu
                 (flags, "flags"),
             ])?;
             let own = values::pairs(builder, attributes)?;
+            // An empty value is as good as none if both points go into one sum.
+            let spelling = spelling.with_all(own.iter().filter(|(_, value)| !is_delta || !value.is_empty()));
             let own = names::escape_all(own.iter().map(|(name, value)| (&**name, &**value)));
             let own = names::export_conflicts(own, shared);
             let labels = builder.labels(&name, shared.iter().chain(own.iter()))?;
-            let time_ms = if time.int()? == 0 { builder.now_ms() } else { time.int()? / 1_000_000 };
+            let time_ns = if time.int()? == 0 { builder.now_ns } else { time.int()? };
+            let (time_ms, original) = (time_ns / 1_000_000, spelling.at(time_ns));
             let interval_ns = if is_delta { [start.int()?, time.int()?] } else { [0; 2] };
             let is_stale = flags.int()? & 1 != 0;
-            let point = Point { message, name: &name, labels, time_ms, is_delta, interval_ns, is_stale };
+            let point =
+                Point { message, name: &name, labels, time_ms, is_delta, interval_ns, original, is_stale };
             match kind {
                 Kind::Gauge | Kind::Sum => point.number(builder),
                 Kind::Histogram => point.histogram(builder),
@@ -132,6 +135,16 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels) -> Resu
                 Kind::Summary => point.summary(builder),
             }
         })
+    })
+}
+
+fn type_and_suffix(kind: Kind, unit: &str, is_monotonic: Field<'_>) -> Result<(MetricType, &'static str)> {
+    Ok(match kind {
+        Kind::Gauge if unit == "1" => (MetricType::Gauge, "ratio"),
+        Kind::Sum if is_monotonic.bool()? => (MetricType::Counter, "total"),
+        Kind::Gauge | Kind::Sum => (MetricType::Gauge, ""),
+        Kind::Histogram | Kind::Exponential => (MetricType::Histogram, ""),
+        Kind::Summary => (MetricType::Summary, ""),
     })
 }
 
@@ -218,7 +231,7 @@ impl Point<'_> {
             is_gauge: false,
         };
         let mut series = builder.new_series(self.name, self.labels.iter())?;
-        series.interval_ns = self.interval_ns;
+        (series.interval_ns, series.original) = (self.interval_ns, Some(self.original));
         (series.is_delta, series.exemplars) = (self.is_delta, self.exemplars(builder, list)?);
         builder.push(&mut series.histograms, histogram)?;
         builder.add_series(series)
@@ -247,7 +260,7 @@ impl Point<'_> {
         let sample = Sample { time_ms: self.time_ms, value: self.or_stale(value) };
         let series =
             builder.add_sample(&[self.name, suffix].concat(), self.labels.iter().chain(label), sample)?;
-        series.interval_ns = self.interval_ns;
+        (series.interval_ns, series.original) = (self.interval_ns, Some(self.original));
         (series.is_delta, series.exemplars) = (self.is_delta, exemplars);
         Ok(())
     }

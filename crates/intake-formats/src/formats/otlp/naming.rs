@@ -51,9 +51,7 @@ pub(super) fn metric(name: &str, unit: &str, suffix: &str) -> String {
 /// Prometheus keeps only the first two by default, which merges the series of sources that have no
 /// `service.instance.id`, such as the pods that a Collector reports on.
 pub(super) fn identity(resource: &Labels) -> Labels {
-    let is_identifying =
-        |(name, _): &(&str, &str)| !DESCRIPTIVE.iter().any(|prefix| name.starts_with(prefix));
-    let promoted = names::escape_all(resource.iter().filter(is_identifying));
+    let promoted = names::escape_all(identifying(resource));
     let job = match (resource.get("service.namespace"), resource.get("service.name")) {
         (Some(namespace), Some(name)) if !namespace.is_empty() => Some(format!("{namespace}/{name}")),
         (_, name) => name.map(str::to_owned),
@@ -62,8 +60,14 @@ pub(super) fn identity(resource: &Labels) -> Labels {
     promoted.iter().chain(job.as_deref().map(|job| ("job", job))).chain(instance).collect()
 }
 
+/// The attributes that tell a resource from others, as they were sent.
+pub(super) fn identifying(resource: &Labels) -> impl Iterator<Item = (&str, &str)> {
+    resource.iter().filter(|(name, _)| !DESCRIPTIVE.iter().any(|prefix| name.starts_with(prefix)))
+}
+
+/// Without the letters of other scripts, names in them would all be one metric.
 fn is_separator(c: char) -> bool {
-    !c.is_ascii_alphanumeric() && c != ':'
+    !c.is_alphanumeric() && c != ':'
 }
 
 /// The word for a UCUM unit.
@@ -124,6 +128,7 @@ mod tests {
             ("cpu.utilization", "1", "ratio", "cpu_utilization_ratio"),
             ("load", "{request}/s", "", "load_per_second"),
             ("2xx..count", "", "", "_2xx_count"),
+            ("room.温度", "Cel", "", "room_温度_celsius"),
             ("", "s", "total", ""),
         ] {
             assert_eq!(super::metric(name, unit, suffix), expected);

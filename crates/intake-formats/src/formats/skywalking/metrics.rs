@@ -3,7 +3,8 @@
 use super::Stream;
 use crate::decode::builder::Builder;
 use crate::decode::field::Field;
-use crate::decode::{Fault, Result, names};
+use crate::decode::names::{self, Spelling};
+use crate::decode::{Fault, Result};
 use crate::{Labels, Sample};
 
 const POOLS: [&str; 11] = [
@@ -35,13 +36,18 @@ pub(super) fn meter(stream: &mut Stream, builder: &mut Builder<'_>, message: Fie
     let time_ms = if stream.time_ms == 0 { builder.now_ms() } else { stream.time_ms };
     let [name, labels, value] = single.or(histogram).fields([(1, "name"), (2, "labels"), (3, "value")])?;
     let (name, own) = (name.text()?, builder.pairs(labels, "name")?);
-    let name = names::escape(&name);
+    let original = Some(Spelling::default().with(&name).with_all(&own).at(0));
+    let name = names::escape_metric(&name);
     let own = names::escape_all(own.iter().map(|(name, value)| (&**name, &**value)));
     let source: Labels = [("job", &*stream.service), ("instance", &*stream.instance)].into_iter().collect();
     let own = names::export_conflicts(own, &source);
     let labels = builder.labels(&name, own.iter().chain(source.iter()))?;
+    let add = |builder: &mut Builder<'_>, name: &str, label: Option<Label<'_>>, value: f64| -> Result<()> {
+        builder.add_sample(name, labels.iter().chain(label), Sample { time_ms, value })?.original = original;
+        Ok(())
+    };
     if single.is_present() || name.is_empty() {
-        return builder.add_sample(&name, labels.iter(), Sample { time_ms, value: value.float()? }).map(drop);
+        return add(builder, &name, None, value.float()?);
     }
     let mut buckets = Vec::new();
     value.each(|bucket| {
@@ -54,13 +60,13 @@ pub(super) fn meter(stream: &mut Stream, builder: &mut Builder<'_>, message: Fie
         return Err(Fault::invalid("histogram.values", format!("unsorted in {name}")));
     }
     // SkyWalking names a bucket by its lower bound, so the upper one is that of the next bucket.
-    let mut sample = Sample { time_ms, value: 0.0 };
+    let mut total = 0.0;
     for (index, (_, count)) in buckets.iter().enumerate() {
-        sample.value += count;
+        total += count;
         let upper = names::bound(buckets.get(index + 1).map_or(f64::INFINITY, |next| next.0));
-        builder.add_sample(&format!("{name}_bucket"), labels.iter().chain([("le", &*upper)]), sample)?;
+        add(builder, &format!("{name}_bucket"), Some(("le", &*upper)), total)?;
     }
-    builder.add_sample(&format!("{name}_count"), labels.iter(), sample).map(drop)
+    add(builder, &format!("{name}_count"), None, total)
 }
 
 pub(super) fn jvm(stream: &mut Stream, builder: &mut Builder<'_>, message: Field<'_>) -> Result<()> {
