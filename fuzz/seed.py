@@ -30,6 +30,10 @@ HOST_LOGS = {
         b"2026-10-02T14:03:07.5Z stdout P a\n2026-10-02T14:03:08+02:00 stdout F b\n",
         b'{"log":"a\\n","stream":"stderr","time":"2026-10-02T14:03:07.5Z"}\n',
     ],
+    "redaction": [
+        b'body\nGET https://joe:pw@shop/reset/x7k2?code=1 {"Cookie":["a"],"to":"a@b.io"} <pw>x</pw> Bearer x',
+        b"mysql\nSELECT a FROM t WHERE b = 'x' AND c = 4111111111111111; run --token x \x1b[1mpass=x",
+    ],
     "syslog": [
         b'<11>1 2026-10-02T16:03:07.5+02:00 web-1 shop 77 ID [order@1 id="a"] failed\n',
         b"35 <30>Oct  2 14:03:07 gw dhcpd[7]: up<30>Oct  2 2026 14:03:07 gw a: b\n",

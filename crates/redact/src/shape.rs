@@ -39,6 +39,8 @@ const VENDOR_PREFIXES: [&str; 18] = [
 const VENDOR_TOKEN_MIN: usize = 20;
 /// Instances of systemd's units look like email addresses: `getty@tty1.service`.
 const UNIT_SUFFIXES: [&str; 6] = [".mount", ".scope", ".service", ".slice", ".socket", ".timer"];
+/// The account that everybody shares on a Git server: `git@github.com`.
+pub(crate) const GIT_USER: &[u8] = b"git";
 
 // The classes of the bytes in a word.
 const PLAIN: u8 = 1;
@@ -256,6 +258,7 @@ fn is_so_decoded(word: &[u8], is_secret: impl Fn(&[u8]) -> bool) -> bool {
 fn is_email(word: &[u8]) -> bool {
     let Some(at @ 1..) = word.iter().position(|byte| *byte == b'@') else { return false };
     word[at..].windows(2).any(|pair| pair[0] == b'.' && pair[1].is_ascii_alphabetic())
+        && word[..at] != *GIT_USER
         && !UNIT_SUFFIXES.iter().any(|suffix| word.ends_with(suffix.as_bytes()))
         && !matches!(word[at..], [_, b'0'..=b'9', b'.', ..] | [_, b'v', b'0'..=b'9', b'.', ..])
 }

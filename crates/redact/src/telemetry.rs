@@ -16,7 +16,10 @@ const PASSES_MAX: usize = 8;
 impl Redaction {
     /// Redacts a log line, or other text for people.
     pub fn text(&self, text: &str) -> Option<String> {
-        self.field("", text, Mode::Text)
+        let masked = self.field("", text, Mode::Text);
+        // UTF-16 that a sender took for UTF-8 has a NUL after each letter, which would hide every name.
+        let wide = Some(masked.as_deref().unwrap_or(text)).filter(|text| text.contains('\0'));
+        wide.and_then(|wide| self.field("", &wide.replace('\0', ""), Mode::Text)).or(masked)
     }
 
     /// Redacts the value of an attribute of a log record or span.

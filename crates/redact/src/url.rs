@@ -159,7 +159,10 @@ impl Edit<'_> {
                     self.replace(range, mark);
                 }
             } else if equals < pair_end && is_name {
-                self.replace(range, mark);
+                // Base64 that is too short to be told from a name has no value either: `/Q==`.
+                if value != b"=" {
+                    self.replace(range, mark);
+                }
             } else {
                 self.replace(at..pair_end, mark);
             }
@@ -212,6 +215,7 @@ impl Edit<'_> {
             // Either a password, or a port and later an email address.
             (Some(port), None, Some(later)) if is_authority => end - port.len()..end_of_host(later),
             (Some(_), _, Some(later)) => start..end_of_host(later),
+            (None, Some(own), _) if segment[..own] == *shape::GIT_USER => return None,
             (_, Some(own), _) if is_authority => start..start + own,
             (Some(_), Some(_), None) => start..end,
             // What is not a port is the start of a password.

@@ -20,6 +20,16 @@ const PASSWORD_OPTIONS: [(&str, u8); 7] = [
     ("redis-cli", b'a'),
     ("sshpass", b'p'),
 ];
+/// What follows `Bearer` in messages about the scheme, such as `Bearer token is missing`.
+const BEARER_PROSE: [&str; 7] =
+    ["auth", "authentication", "authorization", "header", "scheme", "token", "tokens"];
+
+/// Whether the word after `Bearer` continues a sentence. Before a colon, it is the name of what follows.
+fn is_bearer_prose(word: &[u8]) -> bool {
+    let word = word.strip_suffix(b".").unwrap_or(word);
+    matches!(word, b"token:" | b"Token:")
+        || BEARER_PROSE.iter().any(|it| word.eq_ignore_ascii_case(it.as_bytes()))
+}
 
 fn names_credential(name: &[u8]) -> bool {
     Field::of(name).is_sensitive()
@@ -50,7 +60,9 @@ impl Edit<'_> {
         };
         let is_flag = || name.starts_with(b"-") && names_credential(name);
         let value = match *bytes.get(separator)? {
-            _ if is_spaced && name.eq_ignore_ascii_case(b"bearer") => return Some(self.value(name, end)),
+            _ if is_spaced && name.eq_ignore_ascii_case(b"bearer") => {
+                return Some(self.value(name, end)).filter(|value| !is_bearer_prose(&bytes[value.clone()]));
+            }
             _ if is_spaced && name == b"Basic" => {
                 let value =
                     separator..self.find(separator..bytes.len(), |byte| ends_value(byte) || byte == b',');

@@ -111,6 +111,10 @@ fn secrets_without_a_field_name_are_masked() {
         ("ran mysql -u joe -pS shop", "ran mysql -u joe -p? shop"),
         ("ran curl -u joe:S -v", "ran curl -u ? -v"),
         ("Server=db;Password=S S; api key: S", "Server=db;Password=?; api key: ?"),
+        ("Bearer token: S, Bearer token.S, Bearer secret", "Bearer token: ?, Bearer ?, Bearer ?"),
+        ("https://git:S@github.com/a git:S@db agit@example.com", "https://*@github.com/a git:?@db ?"),
+        ("GET /a==S/b?c==S", "GET /a=*/b?c=?"),
+        ("l\0o\0g\0 \0p\0w\0=\0S\0", "log pw=?"),
         ("id=glpat-a1b2c3d4e5f6a7b8c9d0", "id=?"),
         (
             "-----BEGIN EC PRIVATE KEY-----\nMHcC\nAQ==\n-----END EC PRIVATE KEY-----",
@@ -161,6 +165,9 @@ fn prose_and_code_are_kept() {
         "    at load (/app/node_modules/express-session/session/store.js:12:3)",
         "\tat io.grpc.netty.shaded.io.netty.handler.codec.http2.Http2FrameCodec.decode(Unknown Source)",
         "[SendWorker:18:QuorumCnxManager$SendWorker@679] resolved 04DN8IQ.fareast.corp.example.com",
+        "Bearer token is missing, so use the bearer scheme.",
+        "cloned git@github.com:shop/cart.git and ssh://git@github.com/shop/cart.git",
+        r#"decoded /Q== and {"bytes":"/w=="}"#,
         "InvalidTokenException: expired at 12:00:01 +0000",
         "sudo: joe : TTY=pts/0 ; PWD=/home/joe ; USER=root",
         "read arn:aws:secretsmanager:eu-west-1:123456789012:secret:shop",
@@ -178,7 +185,7 @@ fn a_result_is_not_changed_by_redacting_it_again() {
         "token", "cookie", "bearer", "reset", "x7k2p9", "a@b.io", "url.query", "mysql -p", "SELECT a FROM ",
         "7", "4111111111111111", "+15550100770", "Xk3fQ9zLm2Vb7RtY", "Key (a)=(", "=", ":", "\"", "'", "\\",
         " ", "/", "://", "é", ",", "[", "{", "}", "<", ">", "\x1b[m", "?", "#", "@", ";", "&", "\n", "-", "*",
-        "$", "n", "%",
+        "$", "n", "%", "\0", "git",
     ];
     let redaction = Redaction { patterns: vec!["7 ".to_owned()].try_into().unwrap(), ..Redaction::default() };
     type Rule<'a> = &'a dyn Fn(&str) -> Option<String>;
