@@ -9,6 +9,7 @@
 
 mod affinity;
 mod connect;
+mod labels;
 mod link;
 #[cfg(test)]
 mod region_tests;

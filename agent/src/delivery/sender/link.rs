@@ -14,8 +14,8 @@ use std::{
 use anyhow::{Context as _, bail};
 use metaflow_discovery::ProviderWatchers;
 use metaflow_wire::{
-    Batch, FailingSources, Heartbeat, IngestAck, MESSAGE_BYTES_MAX, SyncRequest, SyncResponse, UNKNOWN_AGENT,
-    Welcome, agent_service_client::AgentServiceClient, sync_request, sync_response,
+    Batch, FailingSources, Heartbeat, IngestAck, MESSAGE_BYTES_MAX, Resources, SyncRequest, SyncResponse,
+    UNKNOWN_AGENT, Welcome, agent_service_client::AgentServiceClient, sync_request, sync_response,
 };
 use tokio::{
     sync::mpsc,
@@ -32,7 +32,7 @@ use super::{
     DisconnectReason, Sender, Servers, Session, WelcomeTimeout,
     affinity::{Affinity, home_region},
     connect::{authorization, authorized_request, connect},
-    random,
+    labels, random,
 };
 use crate::host::inventory::Snapshot;
 use crate::remote_config::ConfigStatus;
@@ -151,8 +151,14 @@ impl Sender {
         let (control, queue) = mpsc::channel(CONTROL_QUEUE);
         // A separate queue, so that heartbeats and inventory updates do not wait behind thousands of pods.
         let (resources, resources_queue) = mpsc::channel(RESOURCES_QUEUE);
-        let resources_queue = ReceiverStream::new(resources_queue)
-            .map(|resources| SyncRequest { body: Some(sync_request::Body::Resources(resources)) });
+        let settings = self.control.running();
+        let resources_queue = ReceiverStream::new(resources_queue).map(move |mut message: Resources| {
+            let settings = Arc::clone(&settings.borrow());
+            for resource in &mut message.resources {
+                labels::redact(&settings.redaction, &mut resource.attributes);
+            }
+            SyncRequest { body: Some(sync_request::Body::Resources(message)) }
+        });
         let mut hello = self.hello.clone();
         hello.config_version = self.state.config_version.load(Ordering::Relaxed);
         self.sources.fill_hello(&mut hello);
@@ -377,10 +383,14 @@ impl Sender {
             return Ok(());
         }
         let version = self.inventory_version + 1;
-        let inventory = match &link.inventory_sent {
+        let mut inventory = match &link.inventory_sent {
             Some(sent) => current.delta(sent, version),
             None => Some(current.full(version)),
         };
+        let settings = Arc::clone(&self.control.running().borrow());
+        for container in inventory.iter_mut().flat_map(|update| &mut update.containers) {
+            labels::redact(&settings.redaction, &mut container.labels);
+        }
         // If the queue is full, the changes go out with the next update, which is diffed against what was
         // last sent.
         if let Some(inventory) = inventory

@@ -585,8 +585,10 @@ async fn late_discovery_provider_is_advertised_and_run() {
     let providers = DiscoveryProviders::find(&config, Arc::default());
     let fixture = Fixture::start_with_sources(vec![server], TEST_TIMEOUT, providers);
     until("first connection", || peer.see(|seen| seen.hellos == 1)).await;
-    std::fs::write(path, r#"{ "source": "late", "resources": [{ "kind": "chost", "key": "a" }] }"#).unwrap();
+    let resource = r#"{ "kind": "chost", "key": "a", "attributes": { "tag.password": "hunter2" } }"#;
+    std::fs::write(path, format!(r#"{{ "source": "late", "resources": [{resource}] }}"#)).unwrap();
     until("the provider's resources", || peer.see(|seen| !seen.resources.is_empty())).await;
     assert_eq!(peer.see(|seen| (seen.hellos, seen.resources[0].source.clone())), (2, "file/late".to_owned()));
+    assert_eq!(peer.see(|seen| seen.resources[0].resources[0].attributes["tag.password"].clone()), "?");
     fixture.end().await;
 }
