@@ -229,7 +229,7 @@ show_once() {
     cat "$DEMO/table"
 }
 
-metaflow() { "$PROGRAMS/metaflow" "$@" --url "http://127.0.0.1:$HTTP_PORT"; }
+metaflow() { "$PROGRAMS/metaflow" "$@" --url "${TRIAL_URL:-http://127.0.0.1:$HTTP_PORT}"; }
 
 # Creates the demo's directory. Everything started afterwards is stopped when this shell exits.
 demo_directory() {

@@ -72,7 +72,7 @@ install_chart() {
     export METAFLOW_TOKEN
 }
 
-# The chart's defaults: one node with embedded ClickHouse on a claimed volume, and agents.
+# The chart's defaults: one node with embedded ClickHouse on a claimed volume, and agents, with TLS.
 start_trial() {
     HTTP_PORT=$(free_port 20416)
     install -d -o 10001 "$DEMO/node"
@@ -89,13 +89,24 @@ END
     install_chart metaflow --set agent.config.logs.containers=true \
         --set 'agent.config.ebpf.excluded_processes={envoy}'
     start forward kubectl port-forward -n metaflow service/metaflow "$HTTP_PORT:20416"
-    until_true 60 "the start of the node" curl -fs "http://127.0.0.1:$HTTP_PORT/health/ready"
+    export METAFLOW_CA=$DEMO/ca.crt TRIAL_URL=https://127.0.0.1:$HTTP_PORT
+    kubectl get secret -n metaflow metaflow-ca -o jsonpath='{.data.ca\.crt}' | base64 -d >"$METAFLOW_CA"
+    until_true 60 "the start of the node" curl -fs --cacert "$METAFLOW_CA" "$TRIAL_URL/health/ready"
+    check_login_link
     say "chart: one node and an agent run as pods"
 }
 
+# The command in the chart's notes prints a link that logs in, and that is not the token itself.
+check_login_link() {
+    local link
+    link=$(helm get notes metaflow -n metaflow | grep -A2 'kubectl get secret' | sh -e)
+    [[ $link = https://*'#login='* && $link != *"$METAFLOW_TOKEN"* ]] || fail "the notes print no login link"
+    curl -fs --cacert "$METAFLOW_CA" --json "{\"token\":\"${link#*=}\"}" "$TRIAL_URL/v1/session" ||
+        fail "the login link does not work"
+}
+
 in_node() {
-    kubectl exec -n production "$1" -c node -- env METAFLOW_TOKEN="$METAFLOW_TOKEN" \
-        METAFLOW_URL=https://localhost:20416 METAFLOW_CA=/etc/metaflow/ca/ca.crt metaflow "${@:2}"
+    kubectl exec -n production "$1" -c node -- env METAFLOW_TOKEN="$METAFLOW_TOKEN" metaflow "${@:2}"
 }
 
 # names_pods_since POD TIME: that node has the shop's requests, with the pod's name.
@@ -121,12 +132,10 @@ check_store_pods() {
     [ "$(in_node metaflow-1 query "$count" -o csv 2>&1)" = "$before" ] || fail "the new server lacks rows"
 }
 
-# Two nodes and two store servers, with TLS and host paths. An upgrade keeps the tokens.
+# Two nodes and two store servers, with host paths. An upgrade keeps the tokens and the chart's CA.
 check_production_chart() {
-    local token days
-    "$METAFLOW_BINARIES/metaflow" ctl cert bootstrap --directory "$DEMO/tls" --agents >/dev/null
+    local first secrets days
     kubectl create namespace production >/dev/null
-    kubectl create secret generic -n production ca --from-file="$DEMO"/tls/{ca,agent}.{crt,key} >/dev/null
     install -d -o 10001 "$DEMO/backups"
     kubectl apply -n production -f - >/dev/null <<END
 apiVersion: v1
@@ -140,7 +149,6 @@ metadata: {name: backups}
 spec: {resources: {requests: {storage: 1Gi}}, accessModes: [ReadWriteMany], volumeName: backups}
 END
     cat >"$DEMO/values.yaml" <<END
-tls: {caSecret: ca}
 store:
   replicas: 2
   topologyKey: ""
@@ -155,7 +163,8 @@ networkPolicy: {agentCIDRs: [${POD_NETWORK%.*}.1/32]}
 END
     for days in 3 4; do
         install_chart production --values "$DEMO/values.yaml" --set "node.config.retention.logs=${days}d"
-        [ "${token:=$METAFLOW_TOKEN}" = "$METAFLOW_TOKEN" ] || fail "an upgrade changed the tokens"
+        secrets=$(kubectl get secret -n production metaflow metaflow-ca -o jsonpath='{.items[*].data}')
+        [ "${first:=$secrets}" = "$secrets" ] || fail "an upgrade changed the tokens or the CA"
         until_true 90 "pod names at the second node" names_pods_since metaflow-1 "$(date +%s)"
         until_true 60 "a healthy cluster" in_node metaflow-0 ctl status
         (($(in_node metaflow-0 ctl member list | grep -c 'metaflow-[01] .*ready') == 2)) ||

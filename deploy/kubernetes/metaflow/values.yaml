@@ -8,13 +8,16 @@ image:
 auth:
   # A Secret with the keys tokens.toml, agent-token and cluster-secret, and for store.replicas also password
   # and query-password. Empty: the chart generates them and an admin-token, and keeps them across upgrades.
-  # That does not work with `helm template`.
+  # That does not work with `helm template`. Requires tls.caSecret.
   existingSecret: ""
 
 tls:
   # A Secret with the files of `metaflow ctl cert bootstrap --agents`. Each node pod issues its own
-  # certificate; agents do not get ca.key. Empty: agents send a token, and their traffic is not encrypted.
+  # certificate; agents do not get ca.key. Empty: the chart generates the Secret RELEASE-ca, and keeps it
+  # across upgrades.
   caSecret: ""
+  # Turns TLS off. Tokens, keys and rows then cross the network unencrypted.
+  insecure: false
   # More names and addresses under which nodes are reached, such as an Ingress host. They are added to
   # http.allowed_hosts and to the certificates.
   hosts: []
@@ -24,6 +27,9 @@ store:
   # you lower it, remove the last server with `metaflow ctl store drain`. With 0 and no urls, there is one
   # node with embedded ClickHouse.
   replicas: 0
+  # Keeps TLS off for these servers only. Those that were installed without it need this, because a server's
+  # URL cannot change.
+  insecure: false
   # No two of them run where this label of the Kubernetes nodes is equal. Empty: they may.
   topologyKey: kubernetes.io/hostname
   # The image's tag. Default: the chart's version.

@@ -3,15 +3,20 @@
 {{- $store := .Values.store -}}
 {{- $urls := include "metaflow.storeUrls" . | fromJsonArray -}}
 {{- $isHttps := hasPrefix "https:" (first $urls | default "") -}}
-insecure: {{ or (not .Values.tls.caSecret) (and (not (empty $urls)) (not $isHttps)) }}
+insecure: {{ or (not (include "metaflow.caSecret" .)) (and (not (empty $urls)) (not $isHttps)) }}
 grpc: {listen: "@POD_IP@:20035"}
 http:
   # `kubectl port-forward` connects to the pod's loopback address.
   listen: "@ANY_IP@:20416"
   tokens_file: /etc/metaflow/secrets/tokens.toml
   allowed_hosts: {{ include "metaflow.hosts" . | splitList "," | toJson }}
-{{- if .Values.tls.caSecret }}
-tls: {certificate: /tmp/tls/@POD_NAME@.crt, key: /tmp/tls/@POD_NAME@.key, client_ca: /etc/metaflow/ca/ca.crt}
+{{- if include "metaflow.caSecret" . }}
+tls:
+  certificate: /tmp/tls/@POD_NAME@.crt
+  key: /tmp/tls/@POD_NAME@.key
+  {{- if include "metaflow.hasClientCertificates" . }}
+  client_ca: /etc/metaflow/ca/ca.crt
+  {{- end }}
 {{- end }}
 cluster:
   node_name: "@POD_NAME@"
@@ -56,12 +61,16 @@ store: {mode: embedded, backups: {{ include "metaflow.backups" . | quote }}}
 {{- $host := .Values.node.service.clusterIP | default (printf "%s.%s" .Release.Name .Release.Namespace) -}}
 {{- if contains ":" $host }}{{ $host = printf "[%s]" $host }}{{ end -}}
 {{- $settings := dict "servers" (.Values.agent.servers | default (list (print $host ":20035"))) -}}
-{{- if .Values.tls.caSecret -}}
+{{- if include "metaflow.hasClientCertificates" . -}}
   {{- $tls := dict "certificate" "/etc/metaflow/secrets/agent.crt" "key" "/etc/metaflow/secrets/agent.key" -}}
   {{- $_ := set $settings "tls" (set $tls "ca" "/etc/metaflow/secrets/ca.crt") -}}
 {{- else -}}
   {{- $_ := set $settings "token_file" "/etc/metaflow/secrets/agent-token" -}}
-  {{- $_ := set $settings "insecure" true -}}
+  {{- if .Values.tls.insecure -}}
+    {{- $_ := set $settings "insecure" true -}}
+  {{- else -}}
+    {{- $_ := set $settings "tls" (dict "ca" "/etc/metaflow/secrets/ca.crt") -}}
+  {{- end -}}
 {{- end -}}
 {{- include "metaflow.toml" (mergeOverwrite $settings .Values.agent.config) | trim -}}
 {{- end }}

@@ -17,6 +17,39 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{ .Values.auth.existingSecret | default .Release.Name }}
 {{- end }}
 
+{{/* The Secret with the CA. Empty without TLS. */}}
+{{- define "metaflow.caSecret" -}}
+{{- $tls := .Values.tls -}}
+{{- if and $tls.insecure $tls.caSecret }}{{ fail "set tls.caSecret or insecure, not both" }}{{ end -}}
+{{- if not $tls.insecure }}{{ $tls.caSecret | default (print .Release.Name "-ca") }}{{ end -}}
+{{- end }}
+
+{{/*
+Not empty if gRPC clients need a certificate instead of a token. The nodes of a cluster verify each other in
+that way.
+*/}}
+{{- define "metaflow.hasClientCertificates" -}}
+{{- $isCluster := or .Values.store.urls (int .Values.store.replicas) -}}
+{{- if and (include "metaflow.caSecret" .) (or .Values.tls.caSecret $isCluster) }}true{{ end -}}
+{{- end }}
+
+{{/* Not empty if the chart's store servers use TLS. */}}
+{{- define "metaflow.hasStoreTls" -}}
+{{- if and (include "metaflow.caSecret" .) (not .Values.store.insecure) }}true{{ end -}}
+{{- end }}
+
+{{/*
+Converts a P-256 key from SEC 1, which Helm generates, to PKCS #8, which a CA's key must be. Such keys have
+one length, so the header is constant.
+*/}}
+{{- define "metaflow.pkcs8" -}}
+{{- $key := regexReplaceAll "-----.*-----|\\s" . "" | b64dec -}}
+{{- $encoded := print (b64dec "MIGTAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBHk=") $key | b64enc -}}
+-----BEGIN PRIVATE KEY-----
+{{ regexFindAll ".{1,64}" $encoded -1 | join "\n" }}
+-----END PRIVATE KEY-----
+{{ end }}
+
 {{/* The domain of the store servers' pods. */}}
 {{- define "metaflow.storeDomain" -}}
 {{ .Release.Name }}-stores.{{ .Release.Namespace }}.svc
@@ -26,7 +59,7 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{- define "metaflow.storeUrls" -}}
 {{- $urls := .Values.store.urls -}}
 {{- if and $urls (int .Values.store.replicas) }}{{ fail "set store.replicas or urls, not both" }}{{ end -}}
-{{- $scheme := .Values.tls.caSecret | empty | ternary "http" "https" -}}
+{{- $scheme := include "metaflow.hasStoreTls" . | empty | ternary "http" "https" -}}
 {{- $domain := include "metaflow.storeDomain" . -}}
 {{- range until (int .Values.store.replicas) -}}
   {{- $urls = append $urls (printf "%s://%s-store-%d.%s:8443" $scheme $.Release.Name . $domain) -}}

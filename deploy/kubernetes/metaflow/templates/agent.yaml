@@ -1,8 +1,8 @@
 {{- $agent := .Values.agent }}
 {{- if $agent.enabled }}
-{{- $credentials := or .Values.tls.caSecret .Values.auth.existingSecret }}
+{{- $credentials := or .Values.tls.caSecret (and .Values.tls.insecure .Values.auth.existingSecret) }}
 {{- if not (or (int .Values.node.replicas) (and $agent.servers $credentials)) }}
-{{- fail "without nodes, agents need agent.servers, and tls.caSecret or auth.existingSecret" }}
+{{- fail "without nodes, set agent.servers, and tls.caSecret or else tls.insecure and auth.existingSecret" }}
 {{- end }}
 {{- $labels := include "metaflow.labels" (list . "agent") }}
 apiVersion: v1
@@ -62,18 +62,25 @@ spec:
         - name: config
           configMap: {name: {{ .Release.Name }}-agent}
         - name: secrets
-          secret:
+          projected:
             defaultMode: 0400
-            {{- if .Values.tls.caSecret }}
-            secretName: {{ .Values.tls.caSecret }}
-            items:
-              - {key: ca.crt, path: ca.crt}
-              - {key: agent.crt, path: agent.crt}
-              - {key: agent.key, path: agent.key}
-            {{- else }}
-            secretName: {{ include "metaflow.secret" . }}
-            items: [{key: agent-token, path: agent-token}]
-            {{- end }}
+            sources:
+              {{- $hasCertificate := include "metaflow.hasClientCertificates" . }}
+              {{- with include "metaflow.caSecret" . }}
+              - secret:
+                  name: {{ . }}
+                  items:
+                    - {key: ca.crt, path: ca.crt}
+                    {{- if $hasCertificate }}
+                    - {key: agent.crt, path: agent.crt}
+                    - {key: agent.key, path: agent.key}
+                    {{- end }}
+              {{- end }}
+              {{- if not $hasCertificate }}
+              - secret:
+                  name: {{ include "metaflow.secret" . }}
+                  items: [{key: agent-token, path: agent-token}]
+              {{- end }}
         - name: data
           hostPath: {path: {{ quote $agent.hostPath }}, type: DirectoryOrCreate}
         - name: machine-id

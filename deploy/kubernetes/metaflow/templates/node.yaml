@@ -1,6 +1,7 @@
 {{- $node := .Values.node }}
 {{- $labels := include "metaflow.labels" (list . "node") }}
 {{- $isEmbedded := include "metaflow.storeUrls" . | fromJsonArray | empty }}
+{{- $caSecret := include "metaflow.caSecret" . }}
 {{- if and (gt (int $node.replicas) 1) $isEmbedded }}
 {{- fail "embedded ClickHouse supports one node: set store.replicas or store.urls, or node.replicas to 1" }}
 {{- end }}
@@ -78,7 +79,7 @@ spec:
               echo "node_id = $(expr "${POD_NAME##*-}" + {{ int $node.firstId }})" >/tmp/node.toml
               sed "s/@POD_IP@/$ip/g; s/@ANY_IP@/$any/g; s/@POD_NAME@/$POD_NAME/g" \
                   /etc/metaflow/config/node.toml >>/tmp/node.toml
-              {{- if .Values.tls.caSecret }}
+              {{- if $caSecret }}
               # Agents connect to a pod's address, so the certificate must have it.
               rm -rf /tmp/tls
               mkdir /tmp/tls
@@ -90,6 +91,11 @@ spec:
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            {{- if $caSecret }}
+            # For commands in the pod, such as `metaflow login`.
+            - {name: METAFLOW_URL, value: "https://127.0.0.1:20416"}
+            - {name: METAFLOW_CA, value: /etc/metaflow/ca/ca.crt}
+            {{- end }}
           {{- if and $isEmbedded .Values.backups.secret }}
           envFrom: [{secretRef: {name: {{ .Values.backups.secret }}}}]
           {{- end }}
@@ -97,7 +103,7 @@ spec:
             - {name: grpc, containerPort: 20035}
             - {name: gossip, containerPort: 20037, protocol: UDP}
             - {name: http, containerPort: 20416}
-          {{- $scheme := .Values.tls.caSecret | empty | ternary "HTTP" "HTTPS" }}
+          {{- $scheme := $caSecret | empty | ternary "HTTP" "HTTPS" }}
           readinessProbe:
             httpGet: {path: /health/ready, port: http, scheme: {{ $scheme }}}
             periodSeconds: 5
@@ -114,7 +120,7 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/metaflow/config}
             - {name: secrets, mountPath: /etc/metaflow/secrets}
-            {{- if .Values.tls.caSecret }}
+            {{- if $caSecret }}
             - {name: ca, mountPath: /etc/metaflow/ca}
             {{- end }}
             {{- if not $isEmbedded }}
@@ -136,7 +142,7 @@ spec:
             secretName: {{ include "metaflow.secret" . }}
             defaultMode: 0440
             items: [{key: tokens.toml, path: tokens.toml}, {key: cluster-secret, path: cluster-secret}]
-        {{- with .Values.tls.caSecret }}
+        {{- with $caSecret }}
         - name: ca
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}

@@ -1,7 +1,12 @@
 {{- $store := .Values.store }}
 {{- $labels := include "metaflow.labels" (list . "store") }}
-{{- $hasTls := not (empty .Values.tls.caSecret) }}
+{{- $hasTls := not (empty (include "metaflow.hasStoreTls" .)) }}
 {{- if int $store.replicas }}
+{{- /* A server under another URL is not trusted with its rows, so its scheme cannot change. */}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-store") }}
+{{- if and $hasTls $running (contains "--url=http://" (toJson $running.spec)) }}
+{{- fail "the store servers run without TLS, and their URLs cannot change: set store.insecure=true" }}
+{{- end }}
 # A server is identified by its pod's DNS name.
 apiVersion: v1
 kind: Service
@@ -127,7 +132,7 @@ spec:
         {{- include "metaflow.storeSecret" . | nindent 8 }}
         {{- if $hasTls }}
         - name: ca
-          secret: {secretName: {{ .Values.tls.caSecret }}, defaultMode: 0440}
+          secret: {secretName: {{ include "metaflow.caSecret" . }}, defaultMode: 0440}
         - name: tls
           emptyDir: {medium: Memory}
         {{- end }}
