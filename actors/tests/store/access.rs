@@ -4,8 +4,8 @@ use std::{
     collections::HashSet, io::Write as _, os::unix::process::CommandExt as _, path::Path, process::Command,
 };
 
-use metaflow_actors::store::Store;
-use metaflow_engine::supervisor::Engine;
+use metaflow_actors::store::{Credentials, Servers, Store};
+use metaflow_engine::supervisor::{Config, Engine};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -173,13 +173,45 @@ async fn queries_run_as_a_user_that_only_reads_the_tables() {
     let servers = engine.servers().borrow().clone();
     let reader = servers.reader.clone().unwrap();
     // Bypass the read-only mode that `query` sets.
-    let servers = metaflow_actors::store::Servers { user: reader.user, password: reader.password, ..servers };
+    let servers = Servers { user: reader.user, password: reader.password, ..servers };
     let reader = Store::servers(servers, 2);
     for sql in
         ["TRUNCATE TABLE flow_tag.claims", "SELECT 1 SETTINGS readonly = 0", "SELECT 1 FROM system.users"]
     {
         assert!(reader.rows(sql).await.is_err(), "{sql}");
     }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn every_line_of_a_password_file_is_valid_and_what_users_lack_is_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, [old, new]) = (dir.path().join("passwords"), ["1", "2"].map(|digit| digit.repeat(32)));
+    let start = async |lines: String| {
+        std::fs::write(&file, lines).unwrap();
+        let (password_file, query_password_file) = (Some(file.clone()), Some(file.clone()));
+        let config = Config { password_file, query_password_file, ..kit::config(&dir.path().join("engine")) };
+        Engine::start(config).await.unwrap()
+    };
+    let client = |engine: &Engine, password: &String| {
+        let reader = Some(Credentials { user: "metaflow_query".to_owned(), password: password.clone() });
+        Store::servers(Servers { password: password.clone(), reader, ..engine.servers().borrow().clone() }, 1)
+    };
+    let engine = start(format!("{new}\n{old}\n")).await;
+    client(&engine, &old).migrate().await.unwrap();
+    let store = client(&engine, &new);
+    assert_eq!(store.query("SELECT 1", &[], 10).await.unwrap(), b"1\n");
+    assert_eq!(store.dictionary_login_failure().await.unwrap(), None);
+    // An engine without peers grants nothing that reaches other servers. Whoever may create tables may also
+    // create temporary ones.
+    let grants = store.missing_grants().await.unwrap();
+    assert_eq!((grants.len(), &*grants[2]), (5, "GRANT CREATE TEMPORARY TABLE ON *.* TO metaflow_query"));
+    engine.stop().await;
+
+    let engine = start(new.clone()).await;
+    assert!(client(&engine, &old).rows("SELECT 1").await.is_err());
+    let failure = client(&engine, &new).dictionary_login_failure().await.unwrap();
+    assert!(failure.is_some(), "the dictionary still has the old password");
     engine.stop().await;
 }
 

@@ -50,7 +50,7 @@ impl<T> Reloading<T> {
         Ok(Self { files, make: Box::new(make), fallback: None, state })
     }
 
-    /// Uses this value while a file is missing or unusable, for files whose old contents must not stay in use.
+    /// Uses this value while a file is missing or unusable, instead of its old contents.
     #[must_use]
     pub fn with_fallback(self, value: T) -> Self {
         Self { fallback: Some(Arc::new(value)), ..self }

@@ -7,7 +7,11 @@ use metaflow_testkit::{Store, free_port, until};
 use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, process::Command};
 
-use crate::{docs::block, secure::token, test_node::Node};
+use crate::{
+    docs::block,
+    secure::{run, token},
+    test_node::{Node, configure},
+};
 
 async fn status(node: &Node, path: &str, token: &str) -> u16 {
     node.http.get(format!("{}{path}", node.url)).bearer_auth(token).send().await.unwrap().status().as_u16()
@@ -128,6 +132,52 @@ async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
     let one = member(dir.path(), &store, 1, ports).await;
     assert_eq!(audit(&one, &ada).await, expected);
     assert_eq!(status(&one, "/v1/status", &reader).await, 401);
+}
+
+#[tokio::test]
+async fn neither_a_restore_nor_a_broken_tokens_file_revives_a_revoked_token() {
+    let [old, new, other, backups] = [(); 4].map(|()| tempfile::tempdir().unwrap());
+    let file = old.path().join("tokens.toml");
+    let root = token(&file, "root", "admin").await;
+    let settings =
+        format!("http.tokens_file = {file:?}\n[store]\nmode = 'embedded'\nbackups = {:?}\n", backups.path());
+    let node = Node::start_with(old.path(), &settings).await;
+    let kept = create(&node, &root, "--name kept --scope read").await;
+    let leaked = create(&node, &root, "--name leaked --scope read").await;
+    let cookie = log_in(&node, &kept).await.unwrap();
+    let (code, text) = ctl(&node, &root, "backup --without-rows").await;
+    assert_eq!(code, Some(0), "{text}");
+    let name = text.split(' ').next().unwrap();
+    assert_eq!(ctl(&node, &root, "token revoke leaked").await, (Some(0), "revoked\n".to_owned()));
+    drop(node);
+
+    let restore = async |dir: &Path| {
+        let config = configure(dir, &settings).config_file();
+        let (code, text) =
+            run(&["ctl", "restore", name, "--settings-only", "--config", config.to_str().unwrap()]).await;
+        assert_eq!(code, Some(0), "{text}");
+        text
+    };
+    let text = restore(new.path()).await;
+    assert!(text.contains("stay so: leaked\n") && !text.contains("kept"), "{text}");
+    let node = Node::start_with(new.path(), &settings).await;
+    assert_eq!(
+        [status(&node, "/v1/status", &kept).await, status(&node, "/v1/status", &leaked).await],
+        [200, 401]
+    );
+    let resumed = node.http.get(format!("{}/v1/status", node.url)).header("cookie", cookie).send();
+    assert_eq!(resumed.await.unwrap().status(), 401, "the session may have ended after the backup");
+
+    std::fs::write(&file, "[[token]\n").unwrap();
+    // As if only the backup's own directory had been copied.
+    std::fs::remove_dir_all(backups.path().join("revoked-tokens")).unwrap();
+    let text = restore(other.path()).await;
+    assert!(text.contains("whether they were revoked: kept, leaked;"), "{text}");
+    until("the file to be locked", async || status(&node, "/v1/status", &root).await == 401).await;
+    let push = node.http.post(format!("{}/loki/api/v1/push", node.url)).bearer_auth(&root).json(&json!({}));
+    assert_eq!(push.send().await.unwrap().status(), 503);
+    let (code, text) = ctl(&node, &kept, "doctor --problems").await;
+    assert!(code == Some(3) && text.contains("tokens file"), "{text}");
 }
 
 /// The session cookie, or the status.

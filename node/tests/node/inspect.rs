@@ -80,7 +80,7 @@ pub(crate) async fn connect(node: &Node, machine_id: &str) -> (u32, AbortOnDropH
 #[tokio::test]
 async fn any_node_locates_agents_batches_and_tag_values() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ([one, two], store) = start_pair([dirs[0].path(), dirs[1].path()], "").await;
+    let ([mut one, two], store) = start_pair([dirs[0].path(), dirs[1].path()], "").await;
     let balance = poll_until(&two, "/v1/balance", |page| {
         page["now"]["nodes"].as_array().is_some_and(|nodes| {
             nodes.len() == 2 && nodes.iter().all(|node| node["shards"].as_u64() > Some(0))
@@ -129,7 +129,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     poll_until(&two, "/v1/dictionary/verify", |page| page["is_consistent"] == true).await;
     check_commands(&two, agent_id, dirs[0].path()).await;
 
-    drop(one);
+    one.process.kill().await.unwrap();
     let silent = poll_until(&two, "/v1/wal", |page| page["nodes"][0]["error"].is_string()).await;
     assert_eq!(silent["nodes"][1]["response"]["state"], "open", "the other nodes still respond: {silent}");
     let trace = two.page(&format!("/v1/ingest/trace?agent={agent_id}&seq=9:9")).await.body;
@@ -137,6 +137,29 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     let (code, text) = two.ctl(&["wal", "status"]).await;
     assert!(code == Some(3) && text.contains("n1: "), "{text}");
     check_dead_peer(&two, dirs[0].path()).await;
+    check_removed_peer(one, two).await;
+}
+
+/// The first node has been removed while it was dead.
+async fn check_removed_peer(mut one: Node, two: Node) {
+    let refusal = format!("{:#}", one.process.restart().await.unwrap_err());
+    assert!(refusal.contains("node 1 was removed from the cluster"), "{refusal}");
+    one.process.take_exit_status().unwrap();
+    assert_eq!(two.ctl(&["member", "show", "n1"]).await.0, Some(1));
+    for (arguments, code, part) in [
+        (&["member", "remove", "n2", "--force"][..], 4, "cannot remove itself"),
+        (&["member", "remove", "7"], 4, "--force"),
+        (&["member", "readmit", "7"], 1, "those are [1]"),
+        (&["member", "readmit", "1"], 0, "node 1 can start again"),
+    ] {
+        let (found, text) = two.ctl(arguments).await;
+        assert!(found == Some(code) && text.contains(part), "{arguments:?}: {found:?} {text}");
+    }
+    one.process.restart().await.unwrap();
+    poll_until(&two, "/v1/cluster/members/n1", |member| member["state"] == "ready").await;
+    assert_eq!(two.ctl(&["member", "remove", "n1", "--force"]).await.0, Some(0));
+    let ending = format!("{:#}", one.process.ended().await.unwrap_err());
+    assert!(ending.contains("exit status: 1"), "{ending}");
     two.terminate().await;
 }
 

@@ -1,5 +1,7 @@
 //! The cases that only `./dev test all` runs.
 
+mod rotation;
+
 use super::*;
 
 #[tokio::test]
