@@ -14,6 +14,7 @@ mod canceled;
 mod client;
 mod damage;
 mod deletion;
+mod erasure;
 mod fence;
 mod gaps;
 mod health;
@@ -58,6 +59,7 @@ pub use access::StoreAccess;
 pub use backup::{BackupLocation, BackupSize, Stage, StateTable};
 pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
+pub use erasure::Erasable;
 pub use fence::{FenceCondition, FencingToken};
 pub use health::Fingerprint;
 pub use lookup::{StoredSeries, TagValue};
@@ -69,7 +71,7 @@ pub use removals::{Removal, Removals, removal_message};
 pub use repair::{LostRows, Repairs};
 pub use retention::{AppliedRetention, SETTING_DAYS};
 pub use rollup::{RollupJob, RollupRound, TURN_SECONDS};
-pub use space::{Shortage, StoredPartition};
+pub use space::{Allowances, Shortage, StoredPartition};
 
 /// How long [`Store::ping`] waits.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(2);

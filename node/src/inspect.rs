@@ -217,7 +217,8 @@ impl Inspector {
             }
             Topic::ForgetDeleted(tables) => {
                 // A node that is starting has stored nothing yet.
-                if let Ok(Components { intake, .. }) = running {
+                if let Ok(Components { intake, querier, .. }) = running {
+                    querier.forget_tag_values();
                     tables.iter().for_each(|table| intake.forget_deleted(*table));
                 }
                 Ok(Value::Null)

@@ -23,6 +23,7 @@
 
 mod allocate;
 mod cardinality;
+mod erasure;
 mod exchange;
 mod gc;
 mod learn;
@@ -35,7 +36,7 @@ mod tests;
 
 use std::{
     borrow::Cow,
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{
         Arc, Mutex, OnceLock, PoisonError, RwLock,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -52,6 +53,7 @@ use crate::metadata::records::Records;
 use allocate::Allocator;
 use cardinality::CardinalityLimiter;
 pub use cardinality::{LimitReached, LimitScope, LimitedDictionary};
+pub use erasure::erased_ids;
 use exchange::Digests;
 pub use exchange::{Comparison, Digest, Scope, comparisons, hand_over};
 use gc::RecentlyCollected;
@@ -196,6 +198,7 @@ struct Inner {
     /// The current epoch; 0 until it is set.
     epoch: AtomicU32,
     recently_collected: RecentlyCollected,
+    erased: Mutex<HashSet<(Kind, u32)>>,
 }
 
 /// Handle to the dictionary. Clones share the same state.
@@ -248,6 +251,7 @@ impl Dictionary {
             conflicts: AtomicU64::new(0),
             epoch: AtomicU32::new(0),
             recently_collected: RecentlyCollected::default(),
+            erased: Mutex::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }

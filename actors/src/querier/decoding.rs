@@ -30,7 +30,7 @@ const CACHED_BYTES_MAX: usize = 64 << 10;
 /// Enough for the services, hosts and pods of the reference fleet, and the endpoints that its pages show.
 const KEYS_MAX: NonZeroUsize = NonZeroUsize::new(32_768).unwrap();
 const KEY_BYTES_MAX: usize = 256;
-/// An ID keeps its key, unless another region loses both its store and its nodes' disks, and starts anew.
+/// An ID keeps its key, unless it is erased, or another region loses its store and its nodes' disks.
 const KEY_TTL: Duration = Duration::from_secs(600);
 
 /// What all handles of a querier share.
@@ -99,6 +99,11 @@ impl Decoder {
 }
 
 impl<S: QueryBackend> Querier<S> {
+    /// Forgets which values IDs have, because some were erased.
+    pub fn forget_tag_values(&self) {
+        self.decoder.keys().clear();
+    }
+
     /// The result of a prepared statement, or `None` if it must run in full.
     pub(super) async fn run_encoded<T: Decodable>(&self, statement: &Statement) -> Result<Option<T>, Error> {
         let failed = &self.decoder.failed_shapes;

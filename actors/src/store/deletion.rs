@@ -22,7 +22,7 @@ use super::{
 };
 
 /// A mutation rewrites every part that has one of the rows.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3_600);
+pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long a server that fell behind during the mutations has to catch up.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
 /// Later passes only delete what has come back during the one before.

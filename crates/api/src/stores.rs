@@ -91,9 +91,10 @@ pub struct StoreChanged {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteRows {
-    /// requests, flows, spans, logs, samples, profiles, file-events, process-events or devices.
+    /// requests, flows, spans, logs, samples, profiles, file-events, process-events, devices or tag-values.
     pub signal: String,
-    /// A SQL condition. Without one, all rows in the range match.
+    /// A SQL condition. Without one, all rows in the range match. For tag-values, a `LIKE` pattern, and the
+    /// range is ignored.
     #[serde(default)]
     pub filter: Option<String>,
     /// In Unix seconds. The end is not included.
@@ -107,7 +108,7 @@ pub struct DeleteRows {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Deleted {
     pub matches: u64,
-    /// `rows`, or for samples `series`.
+    /// `rows`, for samples `series`, or `tag values`.
     pub unit: String,
     /// What a deletion leaves.
     pub note: String,

@@ -3,6 +3,8 @@
 //! A filter may look up names on all shards, which a mutation cannot. So one statement finds the *keys* of
 //! the matching rows, and the mutations only compare keys.
 
+mod erasure;
+
 use std::ops::Range;
 
 use metaflow_schema::{
@@ -12,6 +14,7 @@ use metaflow_schema::{
 };
 
 use crate::{Error, Request, Selection, plan, rollup::within, selection::TimeRange};
+pub use erasure::{ERASED, Erasure, SPAN_METRICS, SPAN_NAME_KEY};
 
 const DAY: u32 = 86_400;
 const SUMMARY_SECONDS: u32 = 300;

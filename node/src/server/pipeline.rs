@@ -28,7 +28,7 @@ use super::resources;
 use crate::{
     clock,
     config::{self, Config},
-    maintenance::Maintenance,
+    maintenance::{Maintenance, erasures},
 };
 
 /// Retry interval for claiming an ID range.
@@ -69,7 +69,7 @@ pub(super) struct Pipeline {
     _ranges: AbortOnDropHandle<()>,
     /// Background tasks: write resource metadata, load changed records, send overrides to the controller,
     /// and garbage-collect the dictionary.
-    _background_tasks: [AbortOnDropHandle<()>; 4],
+    _background_tasks: [AbortOnDropHandle<()>; 5],
     /// Starts after the writer, which kills this node's running statements.
     _maintaining: AbortOnDropHandle<()>,
 }
@@ -115,6 +115,7 @@ impl Pipeline {
             tokio::spawn(resources::follow(controller.clone(), store.clone())),
             tokio::spawn(watch_overrides(controller.clone(), settings, overrides)),
             tokio::spawn(run_gc_loop(dictionary.clone(), store.clone())),
+            tokio::spawn(erasures::follow(dictionary.clone(), store.clone())),
         ];
         let labeler = labeler_config(config, &store);
         let writer_tasks =

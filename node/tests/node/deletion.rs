@@ -61,17 +61,69 @@ async fn what_is_sent_again_after_its_deletion_is_stored() {
     let (old, recent) = (now() - 2 * 86_400, now() - 100);
     let line =
         json!({ "streams": [{ "stream": { "a": "b" }, "values": [[format!("{recent}000000000"), "x"]] }] });
+    // It keeps the span name in use, and with it the metrics.
+    send(&node, [1, now() - 7_200], &[("service.name", "shop")], &[(1, 0, SERVER, &[])]).await;
     for _ in 0..2 {
         assert_eq!(node.push("/write?precision=s", format!("shop sold=1 {old}")).await.0, 204);
         assert_eq!(node.push("/loki/api/v1/push", &line).await.0, 204);
         send(&node, [recent, recent], &[("service.name", "shop")], &[(1, 0, SERVER, &[])]).await;
-        for table in ["series", "logs", "spans", "l7_flow_log"] {
-            node.expect_rows(&format!("SELECT Count(row) FROM {table} WHERE time > 0"), json!([[1]])).await;
+        for (table, rows) in [("series", 1), ("logs", 1), ("spans", 2), ("l7_flow_log", 2)] {
+            node.expect_rows(&format!("SELECT Count(row) FROM {table} WHERE time > 0"), json!([[rows]]))
+                .await;
         }
-        for signal in ["samples", "logs", "spans"] {
-            assert_eq!(node.ctl(&["delete", signal, "--all", "--since", "5d"]).await.0, Some(0), "{signal}");
+        for (signal, since) in [("samples", "5d"), ("logs", "5d"), ("spans", "1h")] {
+            assert_eq!(node.ctl(&["delete", signal, "--all", "--since", since]).await.0, Some(0), "{signal}");
         }
     }
     // These are not deleted, so they must not count the span again.
     node.expect_rows("SELECT Count(row) FROM span_metrics.1s WHERE time > now() - 3600", json!([[1]])).await;
+}
+
+/// Sends a server span with this name, which becomes its endpoint.
+async fn request(node: &Node, name: &str, user: &str, second: u64) {
+    let attribute = |key, value| json!([{ "key": key, "value": { "stringValue": value } }]);
+    let time = format!("{second}000000000");
+    let span = json!({
+        "traceId": format!("{second:032x}"), "spanId": format!("{second:016x}"), "name": name, "kind": 2,
+        "startTimeUnixNano": time, "endTimeUnixNano": time, "attributes": attribute("user", user),
+    });
+    let resource = json!({ "attributes": attribute("service.name", "shop") });
+    let body = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [{ "spans": [span] }] }] });
+    assert_eq!(node.push("/v1/traces", body).await.0, 200);
+}
+
+#[tokio::test]
+async fn values_that_only_the_deleted_rows_had_leave_the_metrics_and_the_dictionary() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (old, recent) = (now() - 7_200, now() - 100);
+    request(&node, "order lovelace", "ann", recent).await;
+    request(&node, "cart", "ann", recent + 1).await;
+    request(&node, "cart", "bob", recent + 2).await;
+    request(&node, "order babbage", "ann", recent + 3).await;
+    request(&node, "order babbage", "ann", old).await;
+    let expect = async |endpoints, span_names| {
+        let range = "time > now() - 86400 GROUP BY 1 ORDER BY 1";
+        let sql = format!("SELECT endpoint, Sum(request) FROM application WHERE {range}");
+        node.expect_rows(&sql, endpoints).await;
+        node.expect_rows(&format!("SELECT span_name FROM span_metrics WHERE {range}"), span_names).await;
+    };
+    let all = json!([["cart"], ["order babbage"], ["order lovelace"]]);
+    expect(json!([["cart", 2], ["order babbage", 2], ["order lovelace", 1]]), all).await;
+
+    let (code, text) =
+        node.ctl(&["delete", "spans", "--where", "attribute.user = 'ann'", "--since", "1h"]).await;
+    assert!(code == Some(0) && text.contains("3 rows") && text.contains("2 tag values"), "{text}");
+    let endpoints = json!([["(deleted)", 1], ["cart", 2], ["order babbage", 2]]);
+    expect(endpoints, json!([["cart"], ["order babbage"]])).await;
+
+    let (code, text) = node.ctl(&["delete", "tag-values", "--like", "order %"]).await;
+    assert!(code == Some(0) && text.starts_with("deleted 2 tag values"), "{text}");
+    expect(json!([["(deleted)", 3], ["cart", 2]]), json!([["cart"]])).await;
+    let (code, text) = node.ctl(&["dict", "verify"]).await;
+    assert_eq!(code, Some(0), "{text}");
+
+    request(&node, "order lovelace", "ann", recent + 4).await;
+    let endpoints = json!([["(deleted)", 3], ["cart", 2], ["order lovelace", 1]]);
+    expect(endpoints, json!([["cart"], ["order lovelace"]])).await;
 }

@@ -82,6 +82,11 @@ impl Dictionary {
                 gone.push((*kind, *id, name.into()));
             }
         }
+        self.remove(&gone)
+    }
+
+    /// Removes entries from the disk and from memory. The caller holds the allocator's lock.
+    pub(super) fn remove(&self, gone: &[(Kind, u32, Arc<str>)]) -> Result<(), Error> {
         let ids: HashSet<(Kind, u32)> = gone.iter().map(|(kind, id, _)| (*kind, *id)).collect();
         self.inner.recently_collected.lock().extend(&ids);
         // The remaining ID of a value that had several.

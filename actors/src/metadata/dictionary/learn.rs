@@ -69,6 +69,9 @@ impl Dictionary {
             if is_stored && self.inner.recently_collected.contains(*kind, *id) {
                 continue;
             }
+            if self.inner.erased.lock().unwrap_or_else(PoisonError::into_inner).contains(&(*kind, *id)) {
+                continue;
+            }
             if !is_well_formed(*id, name) {
                 learned.malformed += 1;
                 continue;

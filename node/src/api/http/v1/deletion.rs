@@ -7,18 +7,23 @@ use axum::{
     response::Response,
     routing::post,
 };
-use metaflow_actors::store::{Error, Store};
+use metaflow_actors::store::{Erasable, Error, Store};
 use metaflow_api::stores::{DeleteRows, Deleted};
 use metaflow_api::{OptStatus, endpoints as v1};
-use metaflow_query::{Request, deletion::Deletion};
+use metaflow_query::{
+    Request,
+    deletion::{Deletion, ERASED, Erasure},
+};
 
 use super::admin::{invalid, rejected, server_error};
 use crate::api::http::Services;
 use crate::api::http::api::{failure, json};
+use crate::cluster::fleet::Fleet;
 use crate::{clock, inspect};
 
-const REMAINS: &str =
-    "metrics that were derived from them, tag values such as endpoints, and backups are kept";
+/// The signal for values that are selected by a pattern instead of by their rows.
+const TAG_VALUES: &str = "tag-values";
+const REMAINS: &str = "metrics that were derived from them and backups are kept";
 /// Edges are joined from single spans wherever no rollup has them yet.
 const EDGES: &str = "; but for services without an agent, application_map may no longer count these requests";
 
@@ -29,9 +34,22 @@ pub(crate) fn routes() -> Router<Services> {
 async fn delete(
     State(services): State<Services>,
     store: Store,
+    fleet: Fleet,
     request: Result<Json<DeleteRows>, JsonRejection>,
 ) -> Result<Response, Response> {
     let Json(DeleteRows { signal, filter, start, end, dry_run }) = request.map_err(rejected)?;
+    if signal == TAG_VALUES {
+        let pattern = filter.ok_or_else(|| invalid("tag values need a LIKE pattern as the filter"))?;
+        let values = find(&store, &Erasure::like(&pattern)).await?;
+        if !dry_run {
+            erase(&store, &fleet, &values).await?;
+            let forgotten = inspect::forget_deleted(&services.inspector, vec![]).await;
+            forgotten.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
+        }
+        let matches = (values.ids.len() + values.span_names.len()) as u64;
+        let note = format!("rows show them as {ERASED}, and backups are kept");
+        return Ok(json(StatusCode::OK, &Deleted { matches, unit: "tag values".to_owned(), note }));
+    }
     // The end is rounded up to a day.
     if start >= end || end > u32::MAX - 86_400 {
         return Err(invalid("start must be before end, and both must be Unix seconds"));
@@ -45,6 +63,8 @@ async fn delete(
     }
     let matches = store.count_matches(&deletion).await;
     let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
+    let erasure = if matches > 0 { Erasure::of_rows(&deletion, &(start..end)) } else { Erasure::default() };
+    let values = find(&store, &erasure).await?;
     // Even without matches, because the server that was counted may be the one that an earlier attempt
     // reached.
     let result = if dry_run { store.check_deletion(&deletion) } else { store.delete_rows(&deletion).await };
@@ -57,7 +77,11 @@ async fn delete(
     let unit = if signal == "samples" { "series" } else { "rows" };
     let edges = if matches!(signal.as_str(), "spans" | "requests") { EDGES } else { "" };
     let mut note = [REMAINS, edges].concat();
+    if let count @ 1.. = values.ids.len() + values.span_names.len() {
+        note += &format!("; {count} tag values that nothing else has, such as endpoints, are erased");
+    }
     if !dry_run {
+        erase(&store, &fleet, &values).await?;
         let tables = deletion.targets.iter().map(|target| target.table.number).collect();
         let missed = inspect::forget_deleted(&services.inspector, tables).await;
         let missed = missed.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
@@ -67,4 +91,31 @@ async fn delete(
         }
     }
     Ok(json(StatusCode::OK, &Deleted { matches, unit: unit.to_owned(), note }))
+}
+
+async fn find(store: &Store, erasure: &Erasure) -> Result<Erasable, Response> {
+    store.find_erasable(erasure).await.map_err(|error| server_error(&format!("nothing was deleted: {error}")))
+}
+
+/// The nodes come first, so that none writes a value to the store again.
+async fn erase(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Response> {
+    if values.ids.is_empty() && values.span_names.is_empty() {
+        return Ok(());
+    }
+    let erase = async {
+        let (dictionary, ids) = (fleet.dictionary.clone(), values.ids.clone());
+        let forget = move || {
+            let records = dictionary.record_erasure(&ids)?;
+            dictionary.forget(&ids)?;
+            anyhow::Ok(records)
+        };
+        // A node that does not respond gets the records when it is back.
+        fleet.peers.broadcast(tokio::task::spawn_blocking(forget).await??).await;
+        anyhow::Ok(store.erase(values).await?)
+    };
+    erase.await.map_err(|error| {
+        server_error(&format!(
+            "some tag values may remain; run `ctl delete {TAG_VALUES}` for them: {error:#}"
+        ))
+    })
 }

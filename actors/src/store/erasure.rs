@@ -1,0 +1,92 @@
+//! Erases tag values and span names from the store. See [`metaflow_query::deletion::Erasure`].
+
+use metaflow_query::deletion::{ERASED, Erasure, SPAN_METRICS, SPAN_NAME_KEY};
+use metaflow_schema::{enums::Kind, names::DICTIONARY};
+
+use super::{
+    Error, Store, client,
+    deletion::STATEMENT_TIMEOUT,
+    number, qualified,
+    regions::{MissingShards, distributed_settings},
+    row,
+};
+
+/// Values in one statement, which may have 256 KiB.
+const STATEMENT_VALUES: usize = 10_000;
+
+/// What an [`Erasure`] has found.
+#[derive(Debug, Clone, Default)]
+pub struct Erasable {
+    pub ids: Vec<(Kind, u32)>,
+    pub span_names: Vec<u64>,
+}
+
+impl Store {
+    /// Runs the queries of an erasure on all shards.
+    pub async fn find_erasable(&self, Erasure { ids, span_names }: &Erasure) -> Result<Erasable, Error> {
+        let read = async |sql: &Option<String>| {
+            let Some(sql) = sql else { return Ok(vec![]) };
+            let missing = MissingShards::default();
+            let sql = self.across_shards(&missing)(sql);
+            missing.ensure_empty()?;
+            client::parse_rows(self.execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await?)
+        };
+        let mut found = Erasable::default();
+        for cells in read(ids).await? {
+            let [kind, id] = row(cells)?;
+            let (kind, id) = (Kind::from_number(number(&kind)?), number(&id)?);
+            found.ids.extend(kind.map(|kind| (kind, id)));
+        }
+        for cells in read(span_names).await? {
+            found.span_names.push(number(&cells.concat())?);
+        }
+        Ok(found)
+    }
+
+    /// Erases values from every server of every shard. The metrics of a span name are deleted with it.
+    pub async fn erase(&self, Erasable { ids, span_names }: &Erasable) -> Result<(), Error> {
+        let topology = self.topology();
+        let servers = match topology.servers.len() {
+            0 | 1 => vec![self.clone()],
+            _ => topology.serving().map(|(url, _)| self.at(url)).collect(),
+        };
+        for server in servers {
+            server.rename_entries(ids).await?;
+            for keys in span_names.chunks(STATEMENT_VALUES) {
+                let keys = Vec::from_iter(keys.iter().map(u64::to_string)).join(",");
+                for table in SPAN_METRICS.map(qualified) {
+                    server
+                        .mutate(&format!("ALTER TABLE {table} DELETE WHERE {SPAN_NAME_KEY} IN ({keys})"))
+                        .await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Erases these IDs' values from this shard again, if a node or an older disk has brought them back.
+    pub async fn keep_erased(&self, ids: &[(Kind, u32)]) -> Result<(), Error> {
+        for replica in self.replicas() {
+            replica.rename_entries(ids).await?;
+        }
+        Ok(())
+    }
+
+    /// The IDs stay, because metrics still refer to them.
+    async fn rename_entries(&self, ids: &[(Kind, u32)]) -> Result<(), Error> {
+        for ids in ids.chunks(STATEMENT_VALUES) {
+            let pairs = Vec::from_iter(ids.iter().map(|(kind, id)| format!("({},{id})", *kind as u8)));
+            let named = format!("(kind, id) IN ({}) AND name != '{ERASED}'", pairs.join(","));
+            if !self.rows(&format!("SELECT 1 FROM {DICTIONARY} WHERE {named} LIMIT 1")).await?.is_empty() {
+                self.mutate(&format!("ALTER TABLE {DICTIONARY} UPDATE name = '{ERASED}' WHERE {named}"))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn mutate(&self, sql: &str) -> Result<(), Error> {
+        let settings = [("mutations_sync", "1".to_owned())];
+        self.client().execute_within(sql, &settings, STATEMENT_TIMEOUT).await.map(drop)
+    }
+}

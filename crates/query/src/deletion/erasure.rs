@@ -1,0 +1,127 @@
+//! Finds the tag values and span names that must go with deleted rows, which metrics would keep showing.
+
+use std::ops::Range;
+
+use metaflow_schema::{
+    Role, TABLES, Table,
+    enums::Kind,
+    names::DICTIONARY,
+    tables::{L7_FLOW_LOG, SPAN_METRICS_1M, SPAN_METRICS_1S, SPANS},
+};
+
+use super::{Deletion, Target};
+use crate::render::{Sql, text};
+
+/// What an erased ID is displayed as.
+pub const ERASED: &str = "(deleted)";
+/// The kinds whose values are parts of requests.
+const KINDS: [Kind; 5] =
+    [Kind::Endpoint, Kind::RequestDomain, Kind::RequestType, Kind::UserAgent, Kind::Version];
+/// The tables that have span names as text, in their sort keys.
+pub static SPAN_METRICS: [&Table; 2] = [&SPAN_METRICS_1S, &SPAN_METRICS_1M];
+/// An expression that identifies a span name without repeating it.
+pub const SPAN_NAME_KEY: &str = "sipHash64(span_name)";
+/// A request may be counted this much earlier than its row in the log.
+const MARGIN_SECONDS: u32 = 60;
+
+/// The queries for what to erase. They must run before the rows are deleted.
+#[derive(Debug, Clone, Default)]
+pub struct Erasure {
+    /// For the `kind` and `id` of dictionary entries.
+    pub ids: Option<String>,
+    /// For values of [`SPAN_NAME_KEY`].
+    pub span_names: Option<String>,
+}
+
+impl Erasure {
+    /// The values that only the deleted rows have, and no metrics outside their range.
+    pub fn of_rows(deletion: &Deletion, seconds: &Range<u32>) -> Self {
+        let deleted = |table: &Table| {
+            let Target { key, condition, .. } =
+                deletion.targets.iter().find(|target| std::ptr::eq(target.table, table))?;
+            Some(format!("{condition} AND {key} IN (SELECT * FROM ({}))", deletion.keys))
+        };
+        Self {
+            ids: deleted(&L7_FLOW_LOG).map(|deleted| unused_ids(&deleted, seconds)),
+            span_names: deleted(&SPANS).map(|deleted| unused_span_names(&deleted, seconds)),
+        }
+    }
+
+    /// The values that match a `LIKE` pattern, whatever has them.
+    pub fn like(pattern: &str) -> Self {
+        let pattern = text(&Sql::text(pattern));
+        let spans = SPAN_METRICS.map(|table| {
+            format!("SELECT {SPAN_NAME_KEY} FROM {} WHERE span_name LIKE {pattern}", name(table))
+        });
+        Self {
+            ids: Some(format!("SELECT DISTINCT kind, id FROM {} AND name LIKE {pattern}", entries())),
+            span_names: Some(format!("SELECT DISTINCT * FROM ({})", spans.join(" UNION ALL "))),
+        }
+    }
+}
+
+fn unused_ids(deleted: &str, seconds: &Range<u32>) -> String {
+    let count = |table: &Table, condition: &str, counts: &str| {
+        let (kinds, columns): (Vec<_>, Vec<_>) = id_columns(table).unzip();
+        let (kinds, columns) = (kinds.join(", "), columns.join(", "));
+        format!(
+            "SELECT value_kind, value_id, {counts} FROM (SELECT [{columns}] AS value_ids FROM {} WHERE \
+             {condition}) ARRAY JOIN [{kinds}] AS value_kind, value_ids AS value_id GROUP BY 1, 2",
+            name(table)
+        )
+    };
+    let mut counts = vec![count(&L7_FLOW_LOG, deleted, DELETED), count(&L7_FLOW_LOG, "1", STORED)];
+    let metrics = TABLES.into_iter().filter(|table| id_columns(table).next().is_some());
+    counts.extend(metrics.filter_map(|table| Some(count(table, &outside(table.interval?, seconds), STORED))));
+    // A value may have several IDs.
+    format!(
+        "SELECT kind, arrayJoin(groupArray(id)) FROM (SELECT DISTINCT kind, id, name FROM {}) AS entries \
+         LEFT JOIN (SELECT value_kind AS kind, toUInt64(value_id) AS id, sum(deleted) AS deleted_rows, \
+         sum(stored) AS stored_rows FROM ({}) GROUP BY 1, 2) AS counts USING (kind, id) GROUP BY kind, name \
+         HAVING sum(deleted_rows) > 0 AND sum(deleted_rows) >= sum(stored_rows)",
+        entries(),
+        counts.join(" UNION ALL ")
+    )
+}
+
+fn unused_span_names(deleted: &str, seconds: &Range<u32>) -> String {
+    let count = |table: &Table, condition: &str, counts: &str| {
+        format!("SELECT {SPAN_NAME_KEY} AS value, {counts} FROM {} WHERE {condition} GROUP BY 1", name(table))
+    };
+    let mut counts = vec![count(&SPANS, deleted, DELETED), count(&SPANS, "1", STORED)];
+    counts.extend(
+        SPAN_METRICS.map(|table| count(table, &outside(table.interval.unwrap_or(0), seconds), STORED)),
+    );
+    format!(
+        "SELECT value FROM ({}) GROUP BY value HAVING sum(deleted) > 0 AND sum(deleted) >= sum(stored)",
+        counts.join(" UNION ALL ")
+    )
+}
+
+const DELETED: &str = "count() AS deleted, toUInt64(0) AS stored";
+const STORED: &str = "toUInt64(0) AS deleted, count() AS stored";
+
+/// A condition on the rows of metrics that count none of these seconds.
+fn outside(interval: u32, Range { start, end }: &Range<u32>) -> String {
+    format!("(time <= {} OR time >= {end})", start.saturating_sub(interval + MARGIN_SECONDS))
+}
+
+/// The kind's number and the name of each column that has IDs of [`KINDS`].
+fn id_columns(table: &Table) -> impl Iterator<Item = (String, String)> {
+    table.columns().iter().filter_map(|column| match column.role {
+        Role::Dictionary(kind) if KINDS.contains(&kind) => {
+            Some(((kind as u8).to_string(), column.name.clone()))
+        }
+        _ => None,
+    })
+}
+
+/// The dictionary, with a condition for the entries that can be erased.
+fn entries() -> String {
+    let kinds = KINDS.map(|kind| (kind as u8).to_string()).join(", ");
+    format!("{DICTIONARY} WHERE kind IN ({kinds}) AND name NOT IN ('(other)', '{ERASED}')")
+}
+
+fn name(table: &Table) -> String {
+    format!("{}.`{}`", table.database, table.name)
+}
