@@ -3,6 +3,7 @@
 //!
 //! Every node does all of it. The steps are idempotent (see `metaflow_actors::store`), so there is no leader.
 
+pub(crate) mod erasures;
 mod rollups;
 mod summaries;
 
@@ -12,7 +13,8 @@ use std::{
     time::Duration,
 };
 
-use metaflow_actors::store::{AppliedRetention, Error, Store, StoredPartition};
+use metaflow_actors::store::{Allowances, AppliedRetention, Error, Store, StoredPartition};
+use metaflow_schema::retention::{Retention, Signal};
 use tokio::time::{Instant, sleep};
 
 use crate::monitoring::metrics::Reading;
@@ -39,9 +41,11 @@ pub(crate) struct Maintenance {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Status {
     pub(crate) retention: AppliedRetention,
+    /// The signals without a setting that are kept for longer than by default, with their days.
+    pub(crate) inherited: Vec<(Signal, u32)>,
     /// By table.
     pub(crate) dropped: BTreeMap<&'static str, Dropped>,
-    /// The space that dropping partitions cannot free.
+    /// The space that is short, and for which no partitions are dropped.
     pub(crate) missing_bytes: u64,
     minutes_computed: u64,
     hours_computed: u64,
@@ -80,8 +84,9 @@ impl Maintenance {
             if self.config.keep_free.0 == 0 {
                 return;
             }
+            let mut allowances = Allowances::default();
             loop {
-                self.record(Step::Space, self.free_space().await);
+                self.record(Step::Space, self.free_space(&mut allowances).await);
                 sleep(SPACE_INTERVAL).await;
             }
         };
@@ -117,21 +122,28 @@ impl Maintenance {
 
     async fn apply_retention(&self, forgets_absent: bool) {
         let applied = async {
+            let config::Retention { days, unset, keep_free: _ } = &self.config;
+            // First, because the setting may be that of an absent node.
+            let days = self.store.inherit_retention(*days, unset).await?;
             if forgets_absent {
                 self.store.forget_absent_nodes().await?;
             }
-            let applied = self.store.apply_retention(self.node_id, self.config.days).await?;
-            self.lock().retention = applied;
+            let applied = self.store.apply_retention(self.node_id, days).await?;
+            let inherited = unset.iter().map(|&signal| (signal, days.days(signal)));
+            let mut status = self.lock();
+            status.inherited =
+                inherited.filter(|&(signal, days)| days > Retention::default().days(signal)).collect();
+            status.retention = applied;
             Ok(())
         };
         self.record(Step::Retention, applied.await);
     }
 
-    async fn free_space(&self) -> Result<(), Error> {
+    async fn free_space(&self, allowances: &mut Allowances) -> Result<(), Error> {
         let overridden = self.lock().retention.overridden.clone();
         let days =
             overridden.iter().fold(self.config.days, |all, (signal, days, _)| all.with(*signal, *days));
-        let shortage = self.store.shortage(self.config.keep_free.0, days).await?;
+        let shortage = self.store.shortage(self.config.keep_free.0, days, allowances).await?;
         self.lock().missing_bytes = shortage.missing_bytes;
         for partition in &shortage.partitions {
             self.store.drop_partition(partition).await?;

@@ -44,6 +44,20 @@ impl Store {
         Ok(applied)
     }
 
+    /// Lengthens the `unset` signals to the longest settings on record, so that a setting which has gone
+    /// missing deletes nothing.
+    pub async fn inherit_retention(&self, own: Retention, unset: &[Signal]) -> Result<Retention, Error> {
+        let mut retention = own;
+        for replica in self.replicas() {
+            for (signal, days, _) in replica.recorded_retention().await? {
+                if unset.contains(&signal) && days > retention.days(signal) {
+                    retention = retention.with(signal, days);
+                }
+            }
+        }
+        Ok(retention)
+    }
+
     /// The rows of [`RETENTION`] in the region's other shards that respond, as tuples. Each shard forgets
     /// absent nodes by itself: after an outage, another one may have been up for much longer.
     async fn settings_of_siblings(&self) -> Vec<String> {

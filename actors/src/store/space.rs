@@ -3,6 +3,10 @@
 //! Partitions go in the order of their age relative to their retention, so all signals get shorter by the
 //! same factor. By age alone, a year of small hourly rollups would go before the first hour of large logs.
 //! Nodes that share a store choose the same partitions, so they need no coordination.
+//!
+//! History is dropped only if the store's own growth has caused the shortage, and only if that ends it.
+
+use std::collections::HashMap;
 
 use metaflow_schema::{
     Table,
@@ -36,17 +40,53 @@ pub struct StoredPartition {
 pub struct Shortage {
     /// The partitions to drop, in order.
     pub partitions: Vec<StoredPartition>,
-    /// The bytes that are still missing without them.
+    /// The bytes that are missing on the disks from which nothing is dropped.
     pub missing_bytes: u64,
+}
+
+/// How many bytes the store could have had on each server's disks, when they last had room.
+#[derive(Debug, Default)]
+pub struct Allowances(HashMap<(Option<String>, String), u64>);
+
+/// A disk's space, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct Usage {
+    total: u64,
+    free: u64,
+    reserve: u64,
+    stored: u64,
+}
+
+impl Allowances {
+    /// Whether a disk is short of space, and the store's growth accounts for at least half of that.
+    fn is_exceeded(&mut self, disk: (Option<String>, String), usage: Usage) -> bool {
+        let Usage { total, free, reserve, stored } = usage;
+        if free >= reserve {
+            // Object storage reports unlimited space.
+            self.0.insert(disk, stored.saturating_add(free - reserve));
+            return false;
+        }
+        let missing = reserve - free;
+        // If the node has started during the shortage, the disk's largest user is taken for its cause.
+        let is_largest = 2 * stored > total.saturating_sub(free);
+        let assumed = stored.saturating_sub(if is_largest { missing } else { 0 });
+        let allowance = *self.0.entry(disk).or_insert(assumed);
+        2 * stored.saturating_sub(allowance) >= missing
+    }
 }
 
 impl Store {
     /// Finds out what it takes to have `keep_free` bytes free on every disk of one server of the shard. While
     /// another one has room, a full server only falls behind, and nothing is dropped.
-    pub async fn shortage(&self, keep_free: u64, retention: Retention) -> Result<Shortage, Error> {
+    pub async fn shortage(
+        &self,
+        keep_free: u64,
+        retention: Retention,
+        allowances: &mut Allowances,
+    ) -> Result<Shortage, Error> {
         let mut shortages = Vec::new();
         for replica in self.replicas() {
-            shortages.push(replica.own_shortage(keep_free, retention).await?);
+            shortages.push(replica.own_shortage(keep_free, retention, allowances).await?);
         }
         Ok(shortages.into_iter().min_by_key(|it| (it.missing_bytes, it.partitions.len())).unwrap_or_default())
     }
@@ -58,29 +98,36 @@ impl Store {
         number(&bytes)
     }
 
-    async fn own_shortage(&self, keep_free: u64, retention: Retention) -> Result<Shortage, Error> {
-        let disks = format!(
-            "SELECT name, least({keep_free}, intDiv(total_space, {RESERVE_DIVISOR})) AS reserve, free_space, \
-             toUnixTimestamp(now()) FROM system.disks WHERE free_space < reserve"
-        );
-        if self.rows(&disks).await?.is_empty() {
-            return Ok(Shortage::default());
-        }
-        // Listed before the space is measured again: if another node drops one in between, it is chosen here
-        // too, instead of a further one.
+    async fn own_shortage(
+        &self,
+        keep_free: u64,
+        retention: Retention,
+        allowances: &mut Allowances,
+    ) -> Result<Shortage, Error> {
+        // Listed before the space is measured: if another node drops one in between, it is chosen here too,
+        // instead of a further one.
         let partitions = self.partitions().await?;
+        let disks = "SELECT name, total_space, free_space, toUnixTimestamp(now()) FROM system.disks";
         let mut all = Shortage::default();
-        for disk in self.rows(&disks).await? {
-            let [name, reserve, free, now] = row(disk)?;
+        for disk in self.rows(disks).await? {
+            let [name, total, free, now] = row(disk)?;
             let on_disk: Vec<_> =
                 partitions.iter().filter(|(disk, _)| *disk == name).map(|(_, it)| it.clone()).collect();
             // Other users of the server may have disks of their own.
-            if !on_disk.is_empty() {
-                let needed = number::<u64>(&reserve)?.saturating_sub(number(&free)?);
+            if on_disk.is_empty() {
+                continue;
+            }
+            let (total, free): (u64, u64) = (number(&total)?, number(&free)?);
+            let reserve = keep_free.min(total / RESERVE_DIVISOR);
+            let stored = on_disk.iter().map(|partition| partition.bytes).sum();
+            let needed = reserve.saturating_sub(free);
+            if allowances.is_exceeded((self.server(), name), Usage { total, free, reserve, stored }) {
                 let Shortage { partitions, missing_bytes } =
                     choose(on_disk, needed, number(&now)?, retention);
                 all.partitions.extend(partitions);
                 all.missing_bytes += missing_bytes;
+            } else {
+                all.missing_bytes += needed;
             }
         }
         Ok(all)
@@ -140,7 +187,10 @@ fn choose(mut partitions: Vec<StoredPartition>, needed: u64, now: u32, retention
         missing_bytes = missing_bytes.saturating_sub(it.bytes);
         is_needed
     });
-    Shortage { partitions, missing_bytes }
+    match missing_bytes {
+        0 => Shortage { partitions, missing_bytes },
+        _ => Shortage { partitions: vec![], missing_bytes: needed },
+    }
 }
 
 #[cfg(test)]
@@ -163,10 +213,28 @@ mod tests {
             partition(&LOGS, 1, 1),
         ];
         let order = ["l7_flow_log", "samples", "series", "application.1h"];
-        for (needed, dropped, missing) in [(10, 0, 0), (11, 1, 0), (40, 3, 0), (70, 4, 20)] {
+        for (needed, dropped, missing) in [(10, 0, 0), (11, 1, 0), (40, 3, 0), (50, 4, 0), (51, 0, 51)] {
             let shortage = choose(all.clone(), needed, NOW, Retention::default());
             let names: Vec<_> = shortage.partitions.iter().map(|it| it.table.name).collect();
             assert_eq!((&names[..], shortage.missing_bytes), (&order[..dropped], missing), "{needed}");
         }
+    }
+
+    #[test]
+    fn only_the_stores_own_growth_exceeds_its_allowance() {
+        let exceeded = |checks: &[(u64, u64)]| {
+            let mut allowances = Allowances::default();
+            let check = |&(stored, others): &(u64, u64)| {
+                let usage = Usage { total: 1_000, free: 1_000 - stored - others, reserve: 100, stored };
+                allowances.is_exceeded((None, "default".to_owned()), usage)
+            };
+            Vec::from_iter(checks.iter().map(check))
+        };
+        assert_eq!(exceeded(&[(800, 50), (860, 50), (840, 50)]), [false, true, false]);
+        assert_eq!(exceeded(&[(600, 50), (601, 390), (605, 390), (605, 50)]), [false; 4]);
+        assert_eq!(exceeded(&[(849, 50), (852, 140)]), [false; 2], "a store at its limit, and a neighbor");
+        assert_eq!(exceeded(&[(800, 50), (860, 50), (700, 290)]), [false, true, false]);
+        assert_eq!(exceeded(&[(900, 50)]), [true]);
+        assert_eq!(exceeded(&[(50, 900)]), [false]);
     }
 }

@@ -15,6 +15,8 @@ const DAY_SECONDS: u64 = 86_400;
 #[serde(try_from = "Section")]
 pub struct Retention {
     pub days: retention::Retention,
+    /// The signals without a setting, which keep the store's retention if that is longer than the default.
+    pub unset: Vec<Signal>,
     /// Partitions are dropped early while ClickHouse's disk has less free space. 0 turns that off.
     pub keep_free: Size,
 }
@@ -29,7 +31,7 @@ struct Section {
 
 impl Default for Retention {
     fn default() -> Self {
-        Self { days: retention::Retention::default(), keep_free: Size(GIB) }
+        Self { days: retention::Retention::default(), unset: Signal::ALL.into(), keep_free: Size(GIB) }
     }
 }
 
@@ -38,6 +40,7 @@ impl TryFrom<Section> for Retention {
 
     fn try_from(Section { keep_free, signals }: Section) -> anyhow::Result<Self> {
         let mut days = retention::Retention::default();
+        let unset = Signal::ALL.into_iter().filter(|signal| !signals.contains_key(signal.name())).collect();
         for (name, duration) in signals {
             let signal = Signal::ALL.into_iter().find(|signal| signal.name() == name).with_context(|| {
                 let names = Signal::ALL.map(Signal::name).join(", ");
@@ -61,6 +64,6 @@ impl TryFrom<Section> for Retention {
                 finer.name()
             );
         }
-        Ok(Self { days, keep_free: keep_free.unwrap_or_else(|| Self::default().keep_free) })
+        Ok(Self { days, unset, keep_free: keep_free.unwrap_or_else(|| Self::default().keep_free) })
     }
 }

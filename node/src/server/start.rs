@@ -87,6 +87,7 @@ pub(super) async fn start(
     let later_fleet = Arc::new(OnceLock::new());
     let shards = prepare_store(config, dir, wiring, &store, Arc::clone(&later_fleet)).await?;
     lifecycle.set_stage("opening the dictionary and WAL");
+    let config = &with_inherited_retention(config, &store).await;
     let rows = Memory::new(memory.rows);
     let known = KnownStore::load(config, dir)?;
     // The ping also reads the store's clock, which the rows in the WAL are checked against.
@@ -194,6 +195,16 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events)
         peers: peers.clone(),
         events: events.clone(),
     }
+}
+
+/// If the store does not respond, maintenance inherits the retention before it changes any table.
+async fn with_inherited_retention(config: &Config, store: &Store) -> Box<Config> {
+    let mut config = Box::new(config.clone());
+    match store.inherit_retention(config.retention.days, &config.retention.unset).await {
+        Ok(days) => config.retention.days = days,
+        Err(error) => tracing::warn!(%error, "failed to read the store's retention"),
+    }
+    config
 }
 
 fn querier_config(config: &Config) -> querier::Config {

@@ -2,13 +2,12 @@
 
 use std::{path::Path, process::Command};
 
-use metaflow_testkit::eventually;
+use metaflow_testkit::{eventually, until};
 use serde_json::json;
 
 use crate::agents::now;
 use crate::test_node::Node;
 
-const HOUR: u64 = 3_600;
 const DAY: u64 = 86_400;
 
 async fn push(node: &Node, age_seconds: u64, lines: &[String]) -> u16 {
@@ -30,10 +29,13 @@ impl<'a> SmallDisk<'a> {
         Self(path)
     }
 
+    /// Grows or shrinks another program's file until this much is free.
     fn fill(&self, leave_bytes: u64) {
+        let file = std::fs::File::options().create(true).append(true).open(self.0.join("filler")).unwrap();
         let status = rustix::fs::statvfs(self.0).unwrap();
-        let bytes = status.f_bavail * status.f_frsize - leave_bytes;
-        std::fs::write(self.0.join("filler"), vec![0; bytes.try_into().unwrap()]).unwrap();
+        let bytes = file.metadata().unwrap().len() + status.f_bavail * status.f_frsize - leave_bytes;
+        file.set_len(bytes).unwrap();
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes).unwrap();
     }
 }
 
@@ -51,28 +53,35 @@ fn noise() -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_full_disk_loses_the_oldest_partitions_and_ingestion_continues_as_root() {
+async fn history_survives_a_missing_setting_and_a_neighbor_but_yields_to_new_rows_as_root() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let disk = SmallDisk::mount(&data);
     let node = Node::start_with(dir.path(), "[retention]\nlogs = \"20d\"\n").await;
     assert_eq!(push(&node, 21 * DAY, &["expired".to_owned()]).await, 400);
-    // The first is beyond the default retention.
-    for age in [19 * DAY, 5 * HOUR] {
-        assert_eq!(push(&node, age, &noise()).await, 204);
-    }
+    // This is beyond the default retention.
+    assert_eq!(push(&node, 19 * DAY, &noise()).await, 204);
     let ages = "SELECT label.age, Count(row) FROM logs GROUP BY 1 ORDER BY 1";
-    node.expect_rows(ages, json!([["18000", 1_280], ["1641600", 1_280]])).await;
-    assert!(node.check("retention").await.contains("as configured"));
+    node.expect_rows(ages, json!([["1641600", 1_280]])).await;
+    node.terminate().await;
+    let node = Node::start(dir.path()).await;
+    let expect_check =
+        async |text: &str| until(text, async || node.check("retention").await.contains(text)).await;
 
     // One MiB less than the reserve, which is an eighth of this disk.
     disk.fill(31 << 20);
-    node.expect_rows(ages, json!([["18000", 1_280]])).await;
-    assert_eq!(push(&node, 0, &["new".to_owned()]).await, 204);
-    node.expect_rows(ages, json!([["0", 1], ["18000", 1_280]])).await;
+    expect_check("no history is dropped").await;
+    disk.fill((32 << 20) + (512 << 10));
+    expect_check("retention.logs is not set, and stays at 20d").await;
+    node.expect_rows(ages, json!([["1641600", 1_280]])).await;
+
+    assert_eq!(push(&node, 0, &noise()).await, 204);
+    node.expect_rows("SELECT Count(row) FROM logs WHERE label.age = '0'", json!([[1_280]])).await;
+    // Makes up for the WAL, so that only the new rows are short of space.
+    disk.fill(31 << 20);
+    node.expect_rows(ages, json!([["0", 1_280]])).await;
+    expect_check("dropped 1 partition(s) of logs with 1280 rows").await;
     assert_eq!(node.metric("metaflow_retention_dropped_rows_total{table=\"logs\"}").await, 1_280.0);
-    let check = node.check("retention").await;
-    assert!(check.contains("dropped 1 partition(s) of logs with 1280 rows"), "{check}");
     assert!(std::fs::read_to_string(dir.path().join("node.log")).unwrap().contains("dropped a partition"));
 
     for (days, warns) in [(20, true), (1, false)] {

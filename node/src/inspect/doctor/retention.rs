@@ -44,18 +44,21 @@ pub(super) fn checks(status: &Status, now_seconds: u32) -> Vec<Check> {
     }
     if status.missing_bytes > 0 {
         let found = format!(
-            "the disk of ClickHouse is {} short of retention.keep_free, and no old partition is left to drop",
+            "the disk of ClickHouse is {} short of retention.keep_free; no history is dropped, because \
+             something else has filled the disk or there is too little of it",
             Size(status.missing_bytes).rounded()
         );
         checks.push(Check::warn(NAME, found, "add disk space, or find out what else fills the disk"));
     }
     if checks.is_empty() {
-        checks.push(match status.retention.custom.as_slice() {
-            [] => Check::ok(NAME, "all tables keep their rows as configured"),
-            tables => {
-                Check::ok(NAME, format!("as configured, except for the custom TTL of {}", tables.join(", ")))
-            }
-        });
+        let mut found = match status.retention.custom.as_slice() {
+            [] => "all tables keep their rows as configured".to_owned(),
+            tables => format!("as configured, except for the custom TTL of {}", tables.join(", ")),
+        };
+        for (signal, days) in &status.inherited {
+            found += &format!("; retention.{} is not set, and stays at {days}d", signal.name());
+        }
+        checks.push(Check::ok(NAME, found));
     }
     checks
 }
