@@ -65,6 +65,8 @@ pub mod reason {
     pub const TELEMETRY_REJECTED: &str = "telemetry_rejected";
     /// Syslog messages that arrived too fast, and journal entries or syslog messages that were too large.
     pub const LOG_RECORDS: &str = "log_records";
+    /// Log files, or rotations of them, that were gone or unreadable before they had been read to their end.
+    pub const LOG_POSITIONS: &str = "log_positions";
 }
 
 /// Losses by reason.

@@ -56,6 +56,8 @@ struct Saved<T> {
     /// What the file holds.
     value: T,
     written_at: Option<Instant>,
+    /// Why the file could not be read.
+    damage: Option<io::Error>,
 }
 
 /// Starts the inputs that are enabled. Their threads end soon after `stop`.
@@ -144,8 +146,12 @@ impl Context {
         self.sink.metrics.record_loss(reason::LOG_RECORDS, records);
     }
 
+    fn count_lost_position(&self) {
+        self.sink.metrics.record_loss(reason::LOG_POSITIONS, 1);
+    }
+
     fn report(&self, problem: &str) {
-        tracing::warn!(problem, "logs are not collected");
+        tracing::warn!(problem, "some logs are missing or garbled");
         self.sink.metrics.record_error(problem);
     }
 
@@ -168,24 +174,33 @@ fn weight(group: &Group) -> usize {
 }
 
 impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
-    fn load(path: PathBuf) -> Self {
-        let value = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let value = value.unwrap_or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::error!(path = %path.display(), %error, "failed to read positions: starting over");
-            }
-            T::default()
-        });
-        Self { path, value, written_at: None }
+    fn metadata(&self) -> Option<fs::Metadata> {
+        fs::metadata(&self.path).ok()
     }
 
-    /// Writes the value if it has changed, and either that is due or `is_last`.
-    fn save(&mut self, is_last: bool, value: impl FnOnce() -> T) {
+    fn load(path: PathBuf) -> Self {
+        let value = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let (value, damage) = match value {
+            Ok(value) => (value, None),
+            Err(error) => (T::default(), (error.kind() != io::ErrorKind::NotFound).then_some(error)),
+        };
+        Self { path, value, written_at: None, damage }
+    }
+
+    fn report_damage(&mut self, context: &Context) {
+        if let Some(error) = self.damage.take() {
+            context.count_lost_position();
+            context.report(&format!("starting over, because {} is unreadable: {error}", self.path.display()));
+        }
+    }
+
+    /// Writes the value if it has changed, and either that is due or `is_last`. `value` gets the saved one.
+    fn save(&mut self, is_last: bool, value: impl FnOnce(&T) -> T) {
         if !is_last && self.written_at.is_some_and(|at| at.elapsed() < SAVE_INTERVAL) {
             return;
         }
         self.written_at = Some(Instant::now());
-        let value = value();
+        let value = value(&self.value);
         if value != self.value {
             match replace(&self.path, &value) {
                 Ok(()) => self.value = value,

@@ -9,7 +9,11 @@ const RECENT_LOSS_WINDOW: Duration = Duration::from_secs(60);
 
 /// Description and remedy for the reasons that make an agent's status `losing`. Load shedding has a status of
 /// its own.
-const LOSS_MESSAGES: [(&str, &str); 12] = [
+const LOSS_MESSAGES: [(&str, &str); 13] = [
+    (
+        reason::LOG_POSITIONS,
+        "log files were gone before they were read to their end: the agent's log names them",
+    ),
     (
         reason::LOG_RECORDS,
         "log records were lost because they were too large or arrived too fast: send syslog over TCP",

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use anyhow::ensure;
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use serde::{Deserialize, Serialize};
 
 use crate::{Patterns, Size};
@@ -58,6 +59,9 @@ pub struct LogFiles {
     pub path: String,
     #[serde(default)]
     pub format: FileFormat,
+    /// A byte order mark in the file takes precedence.
+    #[serde(default)]
+    pub encoding: TextEncoding,
     /// If empty, the name of the file or container.
     #[serde(default)]
     pub service: String,
@@ -73,6 +77,36 @@ pub enum FileFormat {
     Plain,
     Cri,
     Docker,
+}
+
+/// An encoding, by one of its names in the WHATWG's Encoding Standard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct TextEncoding(pub &'static Encoding);
+
+impl Default for TextEncoding {
+    fn default() -> Self {
+        Self(UTF_8)
+    }
+}
+
+impl TryFrom<String> for TextEncoding {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        // Python's spellings, such as `latin-1` and `euc_kr`, differ in their separators.
+        let spellings = [name.clone(), name.replace('_', "-"), name.replace(['-', '_'], "")];
+        let known = spellings.iter().find_map(|it| Encoding::for_label_no_replacement(it.as_bytes()));
+        known.map(Self).ok_or_else(|| {
+            format!("unknown encoding {name:?}: use a name such as utf-16le, latin1, gbk or shift_jis")
+        })
+    }
+}
+
+impl From<TextEncoding> for String {
+    fn from(encoding: TextEncoding) -> Self {
+        encoding.0.name().to_ascii_lowercase()
+    }
 }
 
 impl Default for Logs {
@@ -91,7 +125,13 @@ impl Default for Logs {
 
 impl Logs {
     pub(super) fn check(&self, insecure: bool) -> anyhow::Result<()> {
-        for LogFiles { path, .. } in &self.files {
+        for LogFiles { path, format, encoding: TextEncoding(encoding), .. } in &self.files {
+            let is_possible = match format {
+                FileFormat::Plain => true,
+                FileFormat::Cri => ![UTF_16LE, UTF_16BE].contains(encoding),
+                FileFormat::Docker => *encoding == UTF_8,
+            };
+            ensure!(is_possible, "logs.files: the format of {path:?} is never in {}", encoding.name());
             ensure!(path.starts_with('/'), "logs.files: the path {path:?} must be absolute");
             ensure!(!path.contains("**"), "logs.files: {path:?} has **: add a path for each depth instead");
         }

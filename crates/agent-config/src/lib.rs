@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 pub use discovery::{Registry, Sources};
 pub use ebpf::{Ebpf, Enabled};
 pub use floor::Refused;
-pub use intake::{FileFormat, LogFiles, Logs, Metrics, Receivers};
+pub use intake::{FileFormat, LogFiles, Logs, Metrics, Receivers, TextEncoding};
 pub use metaflow_redact::{Patterns, Redaction, is_credential_name};
 pub use parser::ParserConfig;
 pub use plugins::Plugins;

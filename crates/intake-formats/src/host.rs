@@ -7,9 +7,10 @@ mod lines;
 mod syslog;
 #[cfg(test)]
 mod tests;
+mod text;
 
 pub use journal::{JOURNAL_FIELDS, journal};
-pub use lines::{End, LineFormat, Lines, WINDOW_BYTES};
+pub use lines::{Decoded, End, LineFormat, Lines, WINDOW_BYTES};
 pub use syslog::{SYSLOG_BYTES_MAX, syslog, syslog_frame};
 
 use crate::decode::level;

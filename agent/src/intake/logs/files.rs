@@ -1,15 +1,21 @@
 //! Follows log files through rotations and restarts.
 //!
 //! Files stay open, so one that is renamed or deleted is read to its end. One that was truncated, or rotated
-//! while the agent was down, is looked for among its neighbors by a checksum of its first bytes.
+//! while the agent was down, is looked for among its neighbors by a checksum of its first bytes, also in an
+//! `archive`. Whole `rotations` that passed in between are found by their names. A position whose file is not
+//! found is counted as a loss.
 
+mod archive;
+mod positions;
+mod problems;
+mod rotations;
 mod source;
 mod tail;
 #[cfg(test)]
 pub(super) mod tests;
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeMap, HashSet},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -19,46 +25,28 @@ use metaflow_intake_formats::{
     Group,
     host::{LineFormat, Lines},
 };
-use serde::{Deserialize, Serialize};
 
 use super::{BATCH_BYTES, Context, POLL_INTERVAL, Saved, weight};
-use crate::config::{FileFormat, LogFiles, Logs, Patterns};
+use crate::config::{FileFormat, LogFiles, Logs, Patterns, TextEncoding};
 use crate::observed::logs::{Candidate, find};
 use crate::{clock, watchdog};
-use tail::{Position, Read, Tail};
+use archive::is_compressed;
+use positions::{MissingFile, Position, Positions};
+use problems::Problems;
+use tail::{Read, Records, Tail};
 
 /// Maximum open files.
 const FILES_MAX: usize = 1_024;
+const TOO_MANY_FILES: &str = "too many log files are open";
 /// How long a position is kept without its file, whose file system may be mounted after the agent starts.
 const MISSING_TTL_SECONDS: u64 = 86_400;
-/// Maximum distinct problems that are reported.
-const PROBLEMS_MAX: usize = 64;
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for a new container to reach the nodes' inventory before its first lines do.
 const CONTAINER_DELAY: Duration = Duration::from_secs(2);
-const COMPRESSED: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 const CONTAINER_FILES: [(&str, FileFormat); 2] = [
     ("/var/log/pods/*/*/*.log", FileFormat::Cri),
     ("/var/lib/docker/containers/*/*-json.log", FileFormat::Docker),
 ];
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Positions {
-    /// Files that appear under these patterns are new, and are read from their start.
-    patterns: Vec<String>,
-    /// Each with the pattern that it matched, which only earlier releases read.
-    files: Vec<(String, Position)>,
-    #[serde(default)]
-    missing: Vec<MissingFile>,
-}
-
-/// A saved position whose file was not found at startup.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct MissingFile {
-    /// The Unix time at which it was first missed.
-    since: u64,
-    position: Position,
-}
 
 pub(super) struct Files {
     /// The first one that matches a file applies.
@@ -67,8 +55,11 @@ pub(super) struct Files {
     tails: Vec<Tail>,
     /// At most [`FILES_MAX`].
     missing: Vec<MissingFile>,
+    /// When the last scan but one and the last scan started, in Unix microseconds. Every file has been looked
+    /// at since the former.
+    scanned_at: [u64; 2],
     saved: Saved<Positions>,
-    problems: HashSet<String>,
+    problems: Problems,
 }
 
 impl Files {
@@ -77,19 +68,16 @@ impl Files {
             CONTAINER_FILES.into_iter().filter(|_| config.containers).map(|(path, format)| LogFiles {
                 path: path.to_owned(),
                 format,
+                encoding: TextEncoding::default(),
                 service: String::new(),
                 record_start: Patterns::default(),
             });
         let rules = config.files.iter().cloned().chain(containers).collect();
         let (tails, missing, problems) = Default::default();
-        Self {
-            rules,
-            read_existing: config.read_existing,
-            tails,
-            missing,
-            saved: Saved::load(path),
-            problems,
-        }
+        let saved = Saved::<Positions>::load(path);
+        let written_at = || saved.metadata().map(|metadata| tail::modified_us(&metadata));
+        let scanned_at = [saved.value.checked_at.or_else(written_at).unwrap_or_else(clock::now); 2];
+        Self { rules, read_existing: config.read_existing, tails, missing, scanned_at, saved, problems }
     }
 
     pub(super) fn run(mut self, context: &Context) {
@@ -110,18 +98,25 @@ impl Files {
     }
 
     fn start(&mut self, context: &Context) {
-        let (Positions { patterns, files, missing }, since) =
-            (self.saved.value.clone(), clock::now() / 1_000_000);
-        for file in files.into_iter().map(|(_, position)| MissingFile { since, position }).chain(missing) {
-            if let Some(rule) = self.rule_of(&file.position)
-                && !self.resume(rule, &file.position, |_| true)
-                && self.missing.len() < FILES_MAX
-            {
+        self.saved.report_damage(context);
+        let Positions { patterns, mut open, missing, checked_at: _, files } = self.saved.value.clone();
+        open.extend(files.into_iter().map(|(_, position)| position));
+        let since = clock::now() / 1_000_000;
+        for file in open.iter().cloned().map(|position| MissingFile { since, position }).chain(missing) {
+            let Some(rule) = self.rule_of(&file.position) else { continue };
+            if self.resume(context, rule, &file.position, |_| true) {
+                continue;
+            }
+            if self.missing.len() < FILES_MAX {
                 self.missing.push(file);
+            } else {
+                self.give_up(context, &file.position, "it is gone");
             }
         }
         let read_existing = self.read_existing;
         self.scan(context, |path| !read_existing && !patterns.iter().any(|pattern| is_match(pattern, path)));
+        self.catch_up(context, &open);
+        self.scanned_at[0] = self.scanned_at[1];
         self.save(true);
     }
 
@@ -132,10 +127,14 @@ impl Files {
 
     /// Opens new files, at their end if `skips` holds for their path.
     fn scan(&mut self, context: &Context, skips: impl Fn(&Path) -> bool) {
+        self.scanned_at = [self.scanned_at[1], clock::now()];
         let Self { rules, tails, problems, .. } = self;
-        let mut report = |problem: String| report_once(problems, context, problem);
+        let mut report = |problem: String| {
+            problems.report(context, problem);
+        };
         let (open, mut matched): (HashSet<_>, _) =
             (tails.iter().map(|tail| tail.id).collect(), HashSet::new());
+        let mut new = Vec::new();
         for (number, rule) in rules.iter().enumerate() {
             let found = find(rule.path.as_ref(), None, &mut |file| {
                 if is_compressed(&file.path) || !matched.insert(file.id()) || open.contains(&file.id()) {
@@ -144,8 +143,12 @@ impl Files {
                 if tails.len() >= FILES_MAX {
                     return report(format!("skipped files of {}: {FILES_MAX} files are open", rule.path));
                 }
-                match Tail::open(&file, number, skips(&file.path)) {
-                    Ok(tail) => tails.push(tail),
+                let is_skipped = skips(&file.path);
+                match Tail::open(&file, number, is_skipped) {
+                    Ok(tail) => {
+                        new.extend((!is_skipped).then(|| tail.position.clone()));
+                        tails.push(tail);
+                    }
                     Err(error) => report(format!("skipped {}: {error}", file.path.display())),
                 }
             });
@@ -156,70 +159,133 @@ impl Files {
             }
         }
         tails.iter_mut().for_each(|tail| tail.set_matched(matched.contains(&tail.id), Instant::now()));
-        self.resume_missing();
+        self.resume_missing(context);
+        self.catch_up(context, &new);
     }
 
     /// Retries the positions whose path has a file again, before that is read from its start. Each gets one
-    /// attempt, and needs its inode, since a later file could start with the same bytes.
-    fn resume_missing(&mut self) {
+    /// attempt, and needs its inode or an archive, since a later file could start with the same bytes.
+    fn resume_missing(&mut self, context: &Context) {
         if self.missing.is_empty() {
             return;
         }
         let now = clock::now() / 1_000_000;
-        self.missing.retain(|file| now.abs_diff(file.since) < MISSING_TTL_SECONDS);
         let open: HashSet<&str> = self.tails.iter().map(|tail| tail.position.path.as_str()).collect();
-        let found: Vec<_> =
-            self.missing.extract_if(.., |it| open.contains(it.position.path.as_str())).collect();
-        for MissingFile { position, .. } in found {
-            if let Some(rule) = self.rule_of(&position) {
-                self.resume(rule, &position, |tail| tail.has_inode(&position));
+        let is_due = |file: &mut MissingFile| {
+            open.contains(file.position.path.as_str()) || now.abs_diff(file.since) >= MISSING_TTL_SECONDS
+        };
+        let due: Vec<_> = self.missing.extract_if(.., is_due).collect();
+        for MissingFile { position, .. } in due {
+            let accepts = |tail: &Tail| tail.has_inode(&position) || tail.is_compressed();
+            if self.rule_of(&position).is_some_and(|rule| !self.resume(context, rule, &position, accepts)) {
+                self.give_up(context, &position, "it was deleted or moved away while the agent was stopped");
             }
+        }
+    }
+
+    /// Counts a position whose file is not found, unless that had nothing more to read.
+    fn give_up(&mut self, context: &Context, position: &Position, cause: &str) {
+        if position.offset > 0 && !position.is_complete {
+            self.problems.lose_position(context, &position.path, cause);
         }
     }
 
     /// Continues at `position` in the file that has its content now: the same one, or a rotated copy. Returns
     /// whether there is one that it `accepts`.
-    fn resume(&mut self, rule: usize, position: &Position, accepts: impl Fn(&Tail) -> bool) -> bool {
+    fn resume(
+        &mut self,
+        context: &Context,
+        rule: usize,
+        position: &Position,
+        accepts: impl Fn(&Tail) -> bool,
+    ) -> bool {
         let path = Path::new(&position.path);
         let stem = Pattern::escape(&path.file_stem().unwrap_or_default().to_string_lossy());
-        let mut best: Option<Tail> = None;
-        for name in [format!("{stem}[._-]*"), stem] {
-            let pattern = Path::new(&self.rules[rule].path).with_file_name(name);
-            let mut consider = |file: Candidate| {
-                let is_read = self.tails.iter().any(|tail| tail.id == file.id() && tail.position.offset > 0);
-                if let Some(tail) = Tail::resume(&file, rule, position).filter(|it| !is_read && accepts(it))
-                    && best.as_ref().is_none_or(|best| tail.likeness(position) > best.likeness(position))
-                {
-                    best = Some(tail);
-                }
-            };
-            // The next scan reports any error.
-            find(&pattern, path.parent(), &mut consider).ok();
-        }
-        let Some(tail) = best else { return false };
+        let search = |wants_archive: bool| {
+            let mut best: Option<Tail> = None;
+            for name in [format!("{stem}[._-]*"), stem.clone()] {
+                let pattern = Path::new(&self.rules[rule].path).with_file_name(name);
+                let mut consider = |file: Candidate| {
+                    if is_compressed(&file.path) == wants_archive
+                        && !self.tails.iter().any(|tail| tail.id == file.id() && tail.position.offset > 0)
+                        && let Some(tail) = Tail::resume(&file, rule, position).filter(&accepts)
+                        && best.as_ref().is_none_or(|best| tail.likeness(position) > best.likeness(position))
+                    {
+                        best = Some(tail);
+                    }
+                };
+                // The next scan reports any error.
+                find(&pattern, path.parent(), &mut consider).ok();
+            }
+            best
+        };
+        // An archive is incomplete until its original is gone.
+        let Some(tail) = search(false).or_else(|| search(true)) else { return false };
         self.tails.retain(|known| known.id != tail.id);
-        if self.tails.len() < FILES_MAX {
-            self.tails.insert(0, tail);
-        }
+        self.insert(context, tail, 0);
         true
+    }
+
+    /// Opens the rotations of these files that have not been seen.
+    fn catch_up(&mut self, context: &Context, positions: &[Position]) {
+        let mut by_path = BTreeMap::new();
+        for position in positions {
+            let (_, since) = by_path.entry(&position.path).or_insert((position, self.scanned_at[0]));
+            *since = position.unread_at.unwrap_or(u64::MAX).min(*since);
+        }
+        for (path, (position, since)) in by_path {
+            let Some(rule) = self.rule_of(position) else { continue };
+            let (pattern, owner) = (self.rules[rule].path.as_str(), position.owner);
+            let unread = rotations::Search { path, rule, pattern, owner, since, tails: &self.tails }.unread();
+            // Their lines go between those of earlier rotations and those of the current file.
+            let at = self.tails.iter().rposition(|tail| tail.position.path == *path).unwrap_or(0);
+            for rotation in unread {
+                match rotation {
+                    Ok(tail) => self.insert(context, tail, at),
+                    Err(cause) => self.problems.lose_position(context, path, &cause),
+                }
+            }
+        }
+    }
+
+    fn insert(&mut self, context: &Context, tail: Tail, at: usize) {
+        if self.tails.len() < FILES_MAX {
+            self.tails.insert(at, tail);
+        } else {
+            self.problems.lose_position(context, &tail.position.path, TOO_MANY_FILES);
+        }
     }
 
     /// Reads one window of each file, so that a busy one cannot starve the others. Returns whether more is
     /// waiting.
     fn poll(&mut self, context: &Context, now: Instant) -> bool {
-        let (mut groups, mut advances, mut truncated) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut groups, mut advances, mut truncated, mut renewed) = (vec![], vec![], vec![], vec![]);
         let (mut bytes, mut read_bytes, mut has_more, started) = (0, 0, false, Instant::now());
         for at in 0..self.tails.len() {
-            match self.read(at, context, now) {
-                Some((Read::Records { records, position, is_behind }, source)) => {
+            let stamp = self.tails[at].stamp;
+            let read = self.read(at, context, now);
+            let tail = &mut self.tails[at];
+            match read {
+                Some((Read::Records(Records { records, position, is_behind, invalid_in }), source)) => {
+                    if let Some(encoding) = invalid_in {
+                        self.problems.report_invalid(context, &position.path, encoding.name());
+                    }
                     let group = Group { logs: records, ..source };
-                    read_bytes += position.offset.saturating_sub(self.tails[at].position.offset) as usize;
+                    read_bytes += position.offset.saturating_sub(tail.position.offset) as usize;
                     (bytes, has_more) = (bytes + weight(&group), has_more || is_behind);
                     groups.push(group);
                     advances.push((at, position));
                 }
-                Some((Read::Truncated, _)) => truncated.push((self.tails[at].rule, self.tails[at].rewind())),
+                Some((Read::Truncated, _)) => truncated.push((tail.rule, tail.rewind())),
+                Some((Read::Damaged(error), _)) => {
+                    let cause = format!("a compressed rotation is damaged: {error}");
+                    self.problems.lose_position(context, &tail.position.path, &cause);
+                }
                 None => {}
+            }
+            // Before any of a file is stored, a truncation looks like any other change.
+            if tail.position.offset == 0 && tail.stamp != stamp {
+                renewed.push(Position { unread_at: None, ..tail.position.clone() });
             }
             if bytes >= BATCH_BYTES || at + 1 == self.tails.len() {
                 if !context.store("file", &groups) {
@@ -232,22 +298,25 @@ impl Files {
         }
         // Blank lines and holes yield no records, but take time.
         context.throttle(read_bytes, started);
-        self.tails.retain(|tail| !tail.is_finished(now));
-        for (rule, position) in &truncated {
-            if !watchdog::idle(|| self.resume(*rule, position, |_| true)) {
-                let problem = format!(
-                    "{} was truncated and no copy was found, so its last lines may be lost: if logrotate \
-                     compresses it, set delaycompress",
-                    position.path
-                );
-                report_once(&mut self.problems, context, problem);
+        watchdog::idle(|| {
+            for (rule, position) in &truncated {
+                if !self.resume(context, *rule, position, |_| true) {
+                    self.problems.lose_position(context, &position.path, "it was truncated without a copy");
+                }
             }
-        }
-        has_more || !truncated.is_empty()
+            self.catch_up(context, &renewed);
+        });
+        self.tails.retain(|tail| !tail.is_finished(now));
+        has_more || !truncated.is_empty() || !renewed.is_empty()
     }
 
     /// What is new in a file, and a group without records that describes it.
     fn read(&mut self, at: usize, context: &Context, now: Instant) -> Option<(Read, Group)> {
+        // A decoder can take 64 MiB, so archives take turns.
+        let is_waiting = self.tails[at].is_compressed() && !self.tails[at].is_decompressing();
+        if is_waiting && self.tails.iter().any(Tail::is_decompressing) {
+            return None;
+        }
         let tail = &mut self.tails[at];
         let rule = &self.rules[tail.rule];
         let format = match rule.format {
@@ -257,9 +326,9 @@ impl Files {
             FileFormat::Docker => LineFormat::Docker,
         };
         let is_start: &dyn Fn(&[u8]) -> bool = &|line| rule.record_start.is_match(line);
-        let is_start = (!rule.record_start.is_empty()).then_some(is_start);
+        let (is_start, encoding) = ((!rule.record_start.is_empty()).then_some(is_start), rule.encoding.0);
         let read = watchdog::idle(|| {
-            context.decode(|host| tail.read(&Lines { format, is_start, now_ns: host.now_ns }, now))
+            context.decode(|host| tail.read(&Lines { format, encoding, is_start, now_ns: host.now_ns }, now))
         });
         match read.unwrap_or_else(|| Err(std::io::Error::other("its parser panicked"))) {
             Ok(read) => {
@@ -269,27 +338,29 @@ impl Files {
                 Some((read, tail.source.get_or_insert_with(describe).clone()))
             }
             Err(error) => {
-                let problem = format!("failed to read {}: {error}", tail.position.path);
-                report_once(&mut self.problems, context, problem);
+                self.problems.report(context, format!("failed to read {}: {error}", tail.position.path));
                 None
             }
         }
     }
 
     fn save(&mut self, is_last: bool) {
-        let Self { rules, tails, missing, saved, .. } = self;
-        saved.save(is_last, || Positions {
-            patterns: rules.iter().map(|rule| rule.path.clone()).collect(),
-            files: tails.iter().map(|tail| (rules[tail.rule].path.clone(), tail.position.clone())).collect(),
-            missing: missing.clone(),
+        let Self { rules, tails, missing, scanned_at, saved, .. } = self;
+        saved.save(is_last, |before| {
+            let positions = Positions {
+                patterns: rules.iter().map(|rule| rule.path.clone()).collect(),
+                open: tails.iter().map(Tail::saved_position).collect(),
+                missing: missing.clone(),
+                checked_at: before.checked_at,
+                files: Vec::new(),
+            };
+            // The time alone is not worth a write.
+            let is_written = is_last || positions != *before;
+            Positions {
+                checked_at: if is_written { Some(scanned_at[0]) } else { before.checked_at },
+                ..positions
+            }
         });
-    }
-}
-
-fn report_once(problems: &mut HashSet<String>, context: &Context, problem: String) {
-    if problems.len() < PROBLEMS_MAX && !problems.contains(&problem) {
-        context.report(&problem);
-        problems.insert(problem);
     }
 }
 
@@ -300,8 +371,4 @@ fn is_match(pattern: &str, path: &Path) -> bool {
         && pattern.iter().zip(path).all(|(part, name)| {
             Pattern::new(&part.to_string_lossy()).is_ok_and(|part| part.matches(&name.to_string_lossy()))
         })
-}
-
-fn is_compressed(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| COMPRESSED.iter().any(|known| extension == *known))
 }

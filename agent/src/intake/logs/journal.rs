@@ -48,6 +48,7 @@ impl Journal {
     }
 
     pub(super) fn run(mut self, context: &Context) {
+        self.saved.report_damage(context);
         while !context.stop.is_cancelled() {
             let started = Instant::now();
             if let Err(error) = self.read(context) {
@@ -61,7 +62,7 @@ impl Journal {
                 context.pause(POLL_INTERVAL);
             }
         }
-        self.saved.save(true, || self.position.clone());
+        self.saved.save(true, |_| self.position.clone());
     }
 
     /// Catches up before it follows, because `--follow` skips all boots but the last.
@@ -112,7 +113,7 @@ impl Journal {
         let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
         while !context.stop.is_cancelled() {
             watchdog::beat();
-            self.saved.save(false, || self.position.clone());
+            self.saved.save(false, |_| self.position.clone());
             let (started, before, mut has_ended) = (Instant::now(), buffer.len(), false);
             while !has_ended && buffer.len() - before < BATCH_BYTES && started.elapsed() < POLL_INTERVAL {
                 if poll(&mut [PollFd::new(&output, PollFlags::IN)], Some(&IDLE_TIMEOUT)).is_ok_and(|n| n > 0)

@@ -5,8 +5,10 @@
 
 use std::borrow::Cow;
 
+use encoding_rs::Encoding;
 use serde::Deserialize;
 
+use super::text;
 use crate::LogRecord;
 
 /// How much of a file to pass at a time. A longer line or record is split.
@@ -40,39 +42,62 @@ type IsStart<'a> = &'a dyn Fn(&[u8]) -> bool;
 #[derive(Clone, Copy)]
 pub struct Lines<'a> {
     pub format: LineFormat,
+    pub encoding: &'static Encoding,
     /// With `None`, every line starts a record.
     pub is_start: Option<IsStart<'a>>,
     /// The time since the Unix epoch, for lines that have none.
     pub now_ns: i64,
 }
 
+/// The complete records at the start of some bytes.
+#[derive(Debug, Default)]
+pub struct Decoded {
+    pub records: Vec<LogRecord>,
+    /// The number of bytes that they took.
+    pub consumed: usize,
+    /// Whether some of the bytes are not valid in the encoding.
+    pub is_invalid: bool,
+}
+
 #[derive(Default)]
 struct Line<'a> {
     time_ns: Option<i64>,
     stream: &'static str,
+    /// In the file's encoding until the line is complete, and then UTF-8.
     text: Cow<'a, [u8]>,
     /// The runtime has split the line, and the next one continues it.
     is_partial: bool,
 }
 
 impl Lines<'_> {
-    /// Returns the complete records and the number of bytes that they took. A full window always advances.
-    pub fn decode(&self, bytes: &[u8], end: End) -> (Vec<LogRecord>, usize) {
-        if bytes.len() < WINDOW_BYTES {
-            return self.records(bytes, end);
-        }
-        match self.records(bytes, End::Growing) {
-            (_, 0) => {
-                let complete = bytes.iter().rposition(|byte| *byte == b'\n').map_or(bytes.len(), |at| at + 1);
-                self.records(&bytes[..complete], End::Final)
-            }
-            decoded => decoded,
-        }
+    /// A full window always advances.
+    pub fn decode(&self, bytes: &[u8], end: End) -> Decoded {
+        let lines = Self { encoding: text::corrected(self.encoding, bytes), ..*self };
+        let decoded =
+            if bytes.len() < WINDOW_BYTES { lines.records(bytes, end) } else { lines.window(bytes) };
+        Decoded { is_invalid: decoded.is_invalid || lines.encoding != self.encoding, ..decoded }
     }
 
-    fn records(&self, bytes: &[u8], end: End) -> (Vec<LogRecord>, usize) {
-        let (mut records, mut open, mut at, mut consumed) = (Vec::new(), None::<Line<'_>>, 0, 0);
-        while let Some((line, length)) = self.joined(&bytes[at..], end) {
+    fn window(&self, bytes: &[u8]) -> Decoded {
+        let decoded = self.records(bytes, End::Growing);
+        if decoded.consumed > 0 {
+            return decoded;
+        }
+        let mut complete = 0;
+        while let Some(length) = text::line_length(self.encoding, &bytes[complete..]) {
+            complete += length;
+        }
+        self.records(if complete > 0 { &bytes[..complete] } else { bytes }, End::Final)
+    }
+
+    fn records(&self, bytes: &[u8], end: End) -> Decoded {
+        let (mut decoded, mut open, mut at) = (Decoded::default(), None::<Line<'_>>, 0);
+        while let Some((mut line, length)) = self.joined(&bytes[at..], end) {
+            let (changed, is_invalid) = text::decode(self.encoding, &line.text);
+            if let Some(changed) = changed {
+                line.text = changed.into_bytes().into();
+            }
+            decoded.is_invalid |= is_invalid;
             let is_start = self.is_start.is_none_or(|is_start| is_start(&line.text));
             match &mut open {
                 Some(open) if !is_start && open.stream == line.stream => {
@@ -80,20 +105,20 @@ impl Lines<'_> {
                     open.text.to_mut().extend_from_slice(&line.text);
                 }
                 _ => {
-                    self.push(&mut records, open.replace(line));
-                    consumed = at;
-                    if records.len() >= RECORDS_MAX {
-                        return (records, consumed);
+                    self.push(&mut decoded.records, open.replace(line));
+                    decoded.consumed = at;
+                    if decoded.records.len() >= RECORDS_MAX {
+                        return decoded;
                     }
                 }
             }
             at += length;
         }
         if self.is_start.is_none() || end != End::Growing {
-            self.push(&mut records, open);
-            consumed = at;
+            self.push(&mut decoded.records, open);
+            decoded.consumed = at;
         }
-        (records, consumed)
+        decoded
     }
 
     /// The first line as the program wrote it, and its length in the file.
@@ -113,10 +138,13 @@ impl Lines<'_> {
     }
 
     fn physical<'b>(&self, bytes: &'b [u8], end: End) -> Option<(Line<'b>, usize)> {
-        let length = match bytes.iter().position(|byte| *byte == b'\n') {
-            Some(at) => at + 1,
+        let length = match text::line_length(self.encoding, bytes) {
+            Some(length) => length,
             None => Some(bytes.len()).filter(|length| *length > 0 && end == End::Final)?,
         };
+        if text::is_utf16(self.encoding) {
+            return Some((Line { text: bytes[..length].into(), ..Line::default() }, length));
+        }
         // A writer that keeps its offset after a truncation leaves a hole.
         let text = trim_end(&bytes[bytes[..length].iter().take_while(|byte| **byte == 0).count()..length]);
         let parsed = match self.format {

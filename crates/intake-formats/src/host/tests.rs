@@ -1,5 +1,7 @@
 //! Tests of log lines, journal entries and syslog messages.
 
+use encoding_rs::{Encoding, GBK, SHIFT_JIS, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
+
 use super::*;
 
 const NOW: i64 = 1_800_000_000_000_000_000;
@@ -8,7 +10,34 @@ const HOST: Host<'static> =
 
 fn decode(format: LineFormat, is_multiline: bool, text: &str, end: End) -> (Vec<LogRecord>, usize) {
     let is_start: &dyn Fn(&[u8]) -> bool = &|line| !line.starts_with(b" ");
-    Lines { format, is_start: is_multiline.then_some(is_start), now_ns: NOW }.decode(text.as_bytes(), end)
+    let lines = Lines { format, encoding: UTF_8, is_start: is_multiline.then_some(is_start), now_ns: NOW };
+    let Decoded { records, consumed, is_invalid: _ } = lines.decode(text.as_bytes(), end);
+    (records, consumed)
+}
+
+#[test]
+fn lines_are_decoded_and_a_wrong_encoding_hides_no_name() {
+    let check = |encoding: &'static Encoding, bytes: &[u8], expected: &[&str], is_invalid: bool| {
+        let lines = Lines { format: LineFormat::Plain, encoding, is_start: None, now_ns: NOW };
+        let decoded = lines.decode(bytes, End::Quiet);
+        let bodies: Vec<_> = decoded.records.iter().map(|record| record.body.as_str()).collect();
+        assert_eq!((&bodies[..], decoded.is_invalid), (expected, is_invalid), "{encoding:?} {bytes:?}");
+    };
+    let wide = |text: &str, unit: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(unit));
+    // The first two characters each have the byte of a line feed.
+    let (text, lines) = ("\u{feff}上《 pw=1\r\n😀\nrest", ["上《 pw=1", "😀"]);
+    check(UTF_8, text.as_bytes(), &lines, false);
+    check(UTF_16LE, &wide(text, u16::to_le_bytes), &lines, false);
+    check(UTF_16BE, &wide(text, u16::to_be_bytes), &lines, false);
+    check(GBK, b"\xd6\xa7\xb8\xb6 pw=1\n", &["支付 pw=1"], false);
+    check(SHIFT_JIS, b"\x95\x5c\n", &["表"], false);
+    check(WINDOWS_1252, b"Gr\xf6\xdfe\n", &["Größe"], false);
+
+    check(UTF_8, b"Gr\xf6\xdfe pw=1\n", &["Gr\u{fffd}\u{fffd}e pw=1"], true);
+    check(UTF_8, &wide("pw=1\r\nb=2\r\n", u16::to_le_bytes), &["pw=1", "b=2"], true);
+    check(UTF_16LE, &wide(text, u16::to_be_bytes), &lines, true);
+    check(UTF_16LE, b"pw=1\n", &["pw=1"], true);
+    check(GBK, "码pw=1 码\n".as_bytes(), &["码pw=1 码"], true);
 }
 
 #[test]

@@ -19,6 +19,7 @@ const LOSSES: Record<string, string> = {
   usage_samples: "Samples of host metrics dropped because processes or containers had too many names.",
   telemetry_rejected: "Invalid or excess samples, log records and spans. The agent's log names the sender.",
   log_records: "Syslog messages or journal entries that were too large or arrived too fast. Prefer TCP.",
+  log_positions: "Log files that were gone before they were read to their end. The agent's log names them.",
   excess_sockets: "Traffic on sockets beyond the ebpf.sockets_max limit.",
 };
 

@@ -1,9 +1,11 @@
-//! Tests of rotation, restarts and hostile files, with a real spool.
+//! Tests of rotation, restarts, encodings and hostile files, with a real spool.
+
+mod compressed;
 
 use std::{
     fs,
     io::Write as _,
-    os::unix::fs::symlink,
+    os::unix::fs::{MetadataExt as _, symlink},
     sync::{Arc, atomic::Ordering},
 };
 
@@ -16,6 +18,7 @@ use crate::config::Config;
 use crate::delivery::sender::SharedSpool;
 use crate::delivery::spool::{self, Spool};
 use crate::intake::Sink;
+use crate::metrics::reason;
 
 pub(in crate::intake::logs) struct Fixture {
     directory: tempfile::TempDir,
@@ -49,10 +52,22 @@ impl Fixture {
         self.directory.path().join(name)
     }
 
-    fn append(&self, name: &str, text: &str) {
+    fn append(&self, name: &str, text: impl AsRef<[u8]>) {
         fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
         let mut file = fs::File::options().create(true).append(true).open(self.path(name)).unwrap();
-        file.write_all(text.as_bytes()).unwrap();
+        file.write_all(text.as_ref()).unwrap();
+    }
+
+    /// Replaces a file with a compressed copy of another name.
+    fn compress(&self, name: &str, to: &str) {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&fs::read(self.path(name)).unwrap()).unwrap();
+        self.append(to, encoder.finish().unwrap());
+        fs::remove_file(self.path(name)).unwrap();
+    }
+
+    fn lost_positions(&self) -> u64 {
+        self.context.sink.metrics.losses().get(reason::LOG_POSITIONS)
     }
 
     fn start(&self) -> Files {
@@ -205,7 +220,10 @@ fn a_truncation_without_a_copy_is_reported() {
     assert_eq!(it.read(&mut files, 5), ["one"]);
     fs::write(it.path("app.log"), "").unwrap();
     it.read(&mut files, 5);
-    assert!(files.problems.iter().any(|it| it.contains("delaycompress")), "{:?}", files.problems);
+    assert!(
+        it.context.sink.metrics.take_unreported_error().contains("app.log may be lost: it was truncated")
+    );
+    assert_eq!(it.lost_positions(), 1);
 }
 
 #[test]
@@ -235,7 +253,7 @@ fn links_and_special_files_are_not_read() {
     fs::hard_link(it.path("private/b.log"), it.path("logs/app/hard.log")).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, it.path("logs/app/fifo.log"), rustix::fs::Mode::RWXU).unwrap();
     assert_eq!(it.read(&mut files, 5), ["real"]);
-    assert_eq!(files.problems.len(), 3, "{:?}", files.problems);
+    assert_eq!(files.problems.reported.len(), 3, "{:?}", files.problems.reported);
 }
 
 #[test]
@@ -248,4 +266,62 @@ fn a_pod_and_its_container_are_named_by_the_path() {
         source::describe(&it.config.logs.files[0], &it.path(file), &it.context);
     assert_eq!(["container.id", "k8s.pod.uid"].map(|name| resource.get(name)), [Some("abc"), Some("1f-2e")]);
     assert_eq!(["service_name", "k8s_pod_name"].map(|name| stream.get(name)), [Some("nginx"), Some("web-0")]);
+}
+
+#[test]
+fn positions_of_release_0_1_0_are_continued() {
+    let mut it = Fixture::new("*.log", "");
+    it.append("app.log", "one\ntwo\n");
+    let (pattern, path) = (&it.config.logs.files[0].path, it.path("app.log"));
+    let metadata = fs::metadata(&path).unwrap();
+    let position = serde_json::json!({
+        "path": path, "inode": metadata.ino(), "owner": metadata.uid(),
+        "offset": 4, "head": crc32fast::hash(b"one\n"),
+    });
+    let saved = serde_json::json!({ "patterns": [pattern], "files": [[pattern, position]], "missing": [] });
+    it.append("data/log-positions", saved.to_string());
+    // The second start reads what the first has saved.
+    it.start();
+    let mut files = it.start();
+    assert_eq!(it.read(&mut files, 5), ["two"]);
+    assert_eq!(it.lost_positions(), 0);
+
+    it.append("data/log-positions", "damage");
+    it.start();
+    assert_eq!(it.lost_positions(), 1);
+}
+
+#[test]
+fn files_are_decoded_and_redacted_and_invalid_ones_are_named() {
+    let wide = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    let mut it = Fixture::new("*.log", "encoding = 'gbk'");
+    let mut files = it.start();
+    for (name, bytes, expected) in [
+        ("utf16.log", wide("\u{feff}支付 password=Hunter2xyz\r\n"), "支付 password=?"),
+        ("utf16.log", wide("Größe pw=1\r\n"), "Größe pw=?"),
+        ("bom.log", "\u{feff}{\"msg\":\"é\"}\n".into(), "{\"msg\":\"é\"}"),
+        ("gbk.log", b"\xd6\xa7\xb8\xb6 pw=1\n".into(), "支付 pw=?"),
+    ] {
+        it.append(name, bytes);
+        assert_eq!(it.read(&mut files, 5), [expected]);
+        files.save(true);
+        files = it.start();
+    }
+    assert_eq!(it.context.sink.metrics.take_unreported_error(), "");
+    for (name, bytes, expected) in [
+        ("no-bom.log", wide("password=Hunter2xyz\n"), "password=?"),
+        ("binary.log", b"\xff pw=1\n".into(), "\u{fffd} pw=?"),
+    ] {
+        it.append(name, bytes);
+        assert_eq!(it.read(&mut files, 5), [expected]);
+    }
+    let error = it.context.sink.metrics.take_unreported_error();
+    assert!(error.contains("/no-bom.log") && error.contains("/binary.log"), "{error}");
+
+    for (rule, expected) in
+        [("encoding = 'utf-9'", "unknown encoding"), ("encoding = 'latin-1'\nformat = 'docker'", "never in")]
+    {
+        let error = Config::parse(&format!("[[logs.files]]\npath = '/a'\n{rule}")).unwrap_err();
+        assert!(format!("{error:#}").contains(expected), "{rule}");
+    }
 }
