@@ -18,7 +18,9 @@ use anyhow::Context as _;
 use futures::future::{join_all, try_join_all};
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::runtime::demand::Demand;
-use metaflow_actors::store::{self, BackupLocation, BackupSize, Stage, StateTable, Store, regions::Shard};
+use metaflow_actors::store::{
+    self, BackupLocation, BackupSize, Chain, Stage, StateTable, Store, regions::Shard,
+};
 use metaflow_api::admin::{Backup, BackupRequest, BackupState};
 use metaflow_schema::retention::Signal;
 use tokio::sync::{Semaphore, watch};
@@ -54,6 +56,8 @@ pub(crate) struct Backups {
 struct Job {
     name: String,
     base: Option<String>,
+    /// For each shard, the backups that end with the base.
+    chains: Vec<Chain>,
     manifest: Manifest,
     shards: Vec<(Shard, BackupLocation)>,
 }
@@ -79,12 +83,13 @@ impl Backups {
     /// Starts a backup, which goes on without the caller.
     pub(crate) async fn start(&self, request: &BackupRequest) -> Result<Backup, StartError> {
         let permit = Arc::clone(&self.running).try_acquire_owned().map_err(|_| StartError::Running)?;
-        let job = self.plan(request).await?;
+        let mut job = self.plan(request).await?;
         let (name, base, state) = (job.name.clone(), job.base.clone(), BackupState::Running);
         let backup = Backup { name, base, state, total_bytes: 0, written_bytes: 0, error: None };
         self.latest.send_replace(Some(backup.clone()));
         let backups = self.clone();
         tokio::spawn(async move {
+            backups.verify_base(&mut job).await;
             let error = backups.run(&job).await.err().map(|error| format!("{error:#}"));
             match &error {
                 Some(error) => tracing::error!(name = job.name, error, "the backup failed"),
@@ -106,22 +111,15 @@ impl Backups {
             let location = BackupLocation::find(server, &shard).await?;
             shards.push((shard, location));
         }
-        let recorded = try_join_all(shards.iter().map(|(_, it)| it.server().last_backup())).await?;
+        let chains = try_join_all(shards.iter().map(|(_, it)| it.chain())).await?;
+        let recorded = Vec::from_iter(chains.iter().map(|chain| Some(chain.last()?.0.clone())));
         let names = || recorded.iter().flatten().cloned().chain(self.latest().map(|it| it.name));
         // Names have a resolution of one second.
         let times = names().filter_map(|name| name.parse().ok()).map(|name: Name| name.time + 1);
         let time = times.fold(clock::seconds(), u32::max);
-        let base =
-            recorded.iter().flatten().filter_map(|name| name.parse::<Name>().ok()).max_by_key(|it| it.time);
-        let mut base = base.filter(|base| !full && !without_rows && time < base.chain + CHAIN_SECONDS_MAX);
-        if let Some(name) = base.as_ref().map(Name::to_string) {
-            // To their end, because each removes a table.
-            let found = join_all(shards.iter().map(|(_, it)| it.has_chain(&name))).await;
-            if found.into_iter().collect::<Result<Vec<_>, _>>()?.contains(&false) {
-                tracing::warn!(name, "the previous backup or one of its bases is missing: making a full one");
-                base = None;
-            }
-        }
+        let base = recorded[0].as_ref().filter(|_| recorded.iter().all(|it| *it == recorded[0]));
+        let base = base.and_then(|name| name.parse::<Name>().ok());
+        let base = base.filter(|base| !full && !without_rows && time < base.chain + CHAIN_SECONDS_MAX);
         let name =
             Name { region: self.own.region.clone(), chain: base.as_ref().map_or(time, |it| it.chain), time };
         let numbers = shards.iter().map(|(shard, _)| shard.number).collect();
@@ -136,7 +134,21 @@ impl Backups {
                     .and_modify(|own| *own = days.max(*own));
             }
         }
-        Ok(Job { name: name.to_string(), base: base.map(|it| it.to_string()), manifest, shards })
+        Ok(Job { name: name.to_string(), base: base.map(|it| it.to_string()), chains, manifest, shards })
+    }
+
+    /// Makes the job a full backup unless its chain is intact. That may take hours, so it keeps its name.
+    async fn verify_base(&self, job: &mut Job) {
+        let shards = job.shards.iter().zip(&job.chains).filter(|_| job.base.is_some());
+        let verified = try_join_all(Vec::from_iter(shards.map(|((_, it), chain)| it.verify(chain)))).await;
+        if let Err(error) = verified {
+            tracing::warn!(
+                error = explain(&error),
+                "an earlier backup is damaged or missing: making a full one"
+            );
+            job.base = None;
+            self.update(job, |backup| backup.base = None);
+        }
     }
 
     async fn run(&self, job: &Job) -> anyhow::Result<()> {
@@ -154,8 +166,12 @@ impl Backups {
             let marked = location.set_mark(&revocations::mark(&job.name)).await;
             marked.map_err(|error| anyhow::anyhow!(explain(&error)))?;
         }
-        for (_, location) in job.shards.iter().filter(|_| job.manifest.has_rows) {
-            location.server().record_backup(&job.name).await.context("failed to record the backup")?;
+        for ((_, location), chain) in job.shards.iter().zip(&job.chains) {
+            if job.manifest.has_rows {
+                let chain = if job.base.is_some() { chain.clone() } else { Chain::new() };
+                let recorded = location.extend_chain(chain, &job.name).await;
+                recorded.map_err(|error| anyhow::anyhow!("failed to read it back: {}", explain(&error)))?;
+            }
         }
         Ok(())
     }

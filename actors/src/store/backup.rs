@@ -3,13 +3,14 @@
 //! A backup of a shard is one ClickHouse backup for each [`Stage`]. They go to the server's disk
 //! [`BACKUP_DISK`] if it has one, and otherwise to its `backups.allowed_path`.
 
+mod chain;
 mod marks;
 
 use std::time::Duration;
 
 use metaflow_schema::{
     TABLES, Table,
-    ddl::{self, BACKUP_DATABASE, BACKUP_DISK, DROPPED, ID_RANGES, RESOURCES, SERVER_RECORDS, SHARED_NAMES},
+    ddl::{self, BACKUP_DATABASE, BACKUP_DISK, DROPPED, ID_RANGES, RESOURCES, SHARED_NAMES},
     retention::Retention,
     tables::{
         DICTIONARY,
@@ -19,10 +20,9 @@ use metaflow_schema::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{
-    Error, Store, client, number, qualified, quoted, regions::Shard, retention::SYSTEM_NAME, row,
-    topology::record,
-};
+use super::{Error, Store, client, number, qualified, quoted, regions::Shard, retention::SYSTEM_NAME, row};
+
+pub use chain::Chain;
 
 /// The ID ranges of each node that a restore skips: about 65,000 IDs of each kind, a 64th of all.
 const SKIPPED_RANGES: u32 = 64;
@@ -122,17 +122,6 @@ impl Store {
             Ok((shard, server.ok_or_else(error)?))
         };
         topology.region_shards().into_iter().map(choose).collect()
-    }
-
-    /// The name of the last backup that the next one may be based on.
-    pub async fn last_backup(&self) -> Result<Option<String>, Error> {
-        let sql =
-            format!("SELECT JSONExtractString(value) FROM {SERVER_RECORDS} FINAL WHERE kind = 'backup'");
-        Ok(self.rows(&sql).await?.concat().pop())
-    }
-
-    pub async fn record_backup(&self, name: &str) -> Result<(), Error> {
-        self.write_records(&[record("backup", "", &name, None)]).await
     }
 
     /// The tables of a backup that have rows, with their number.
@@ -270,21 +259,6 @@ impl BackupLocation {
         let base = base.map(|base| format!("base_backup = {}", self.path(base, stage)));
         let statement = format!("BACKUP {} TO {}", tables.join(", "), self.path(name, stage));
         self.server.run_async(&statement, base.as_slice()).await
-    }
-
-    /// Whether this server finds a backup, and all that it is based on.
-    pub async fn has_chain(&self, name: &str) -> Result<bool, Error> {
-        // An unchanged definition is stored only in the first backup, and is looked up through all others.
-        let scratch = StateTable::create(&self.server).await?;
-        let statement =
-            format!("RESTORE TABLE {ID_RANGES} AS {} FROM {}", scratch.name, self.path(name, Stage::Names));
-        let settings = ["structure_only = 1", "allow_different_table_def = 1"].map(str::to_owned);
-        let result = self.server.run_async(&statement, &settings).await;
-        scratch.remove().await?;
-        match result {
-            Err(error) if error.is_missing_backup() => Ok(false),
-            result => result.map(|_| true),
-        }
     }
 
     /// Restores the node's state into a temporary table.

@@ -13,7 +13,7 @@ use std::{
     path::Path,
 };
 
-use metaflow_schema::ddl::{BACKUP_DATABASE, BACKUP_DISK};
+use metaflow_schema::ddl::{BACKUP_DATABASE, BACKUP_DISK, BACKUP_MACRO};
 use ring::digest::{SHA256, digest};
 
 use super::{Backups, Config, Passwords, Peering, start::log_path};
@@ -120,15 +120,16 @@ pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<(
             "store.memory or --memory is lowered to 90% of the machine's or container's memory"
         );
     }
-    let topology = peering.iter().map(|it| topology(it, &passwords.reader[0]));
-    let sections: String = topology.chain(backups.iter().map(backup_location)).collect();
+    let collection = peering.iter().map(|_| collection(&passwords.reader[0]));
+    let sections = collection.chain(backups.iter().map(backup_location)).chain([macros(config)]);
+    let sections: String = sections.collect();
     // The engine would create its files readable by other users.
     for directory in ["data", "log"].map(|name| dir.join(name)) {
         std::fs::create_dir_all(&directory)?;
         std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
     }
     write_private(&dir.join("config.xml"), &server(dir, limits, &sections))?;
-    write_private(&dir.join("users.xml"), &users(limits, passwords, peering.is_some()))
+    write_private(&dir.join("users.xml"), &users(config, passwords))
 }
 
 /// Writes a file that only its owner can read.
@@ -145,12 +146,24 @@ pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
         .write_all(text.as_bytes())
 }
 
+/// ClickHouse reads only the first section of macros.
+fn macros(Config { peering, backups, .. }: &Config) -> String {
+    let own = peering
+        .iter()
+        .flat_map(|Peering { url, .. }| [(URL_MACRO, url.clone()), (RELAY_MACRO, "1".to_owned())]);
+    let root = backups.iter().map(|backups| match backups {
+        Backups::Directory(path) => (BACKUP_MACRO, path.to_string_lossy().into_owned()),
+        Backups::Bucket { port, path, .. } => (BACKUP_MACRO, format!("http://127.0.0.1:{port}/{path}")),
+    });
+    let macros = own.chain(root).map(|(name, value)| format!("<{name}>{}</{name}>", escape(&value)));
+    format!("<macros>{}</macros>", String::from_iter(macros))
+}
+
 /// All stores have the same reader password, which gives the engine's users nothing new.
-fn topology(Peering { url, tunnel_port: _ }: &Peering, password: &str) -> String {
-    let (url, password) = (escape(url), escape(password));
+fn collection(password: &str) -> String {
+    let password = escape(password);
     format!(
-        "<macros><{URL_MACRO}>{url}</{URL_MACRO}><{RELAY_MACRO}>1</{RELAY_MACRO}></macros>
-<named_collections><{COLLECTION}>
+        "<named_collections><{COLLECTION}>
 <user overridable='false'>{QUERY_USER}</user><password overridable='false'>{password}</password>
 </{COLLECTION}></named_collections>"
     )
@@ -165,13 +178,15 @@ fn backup_location(backups: &Backups) -> String {
         Backups::Bucket { port, path, key } => format!(
             "<backups><allowed_disk>{BACKUP_DISK}</allowed_disk></backups>
 <storage_configuration><disks><{BACKUP_DISK}>
-<type>s3_plain</type><endpoint>http://127.0.0.1:{port}/{}</endpoint><region>us-east-1</region>
+<type>s3_plain</type><endpoint>http://127.0.0.1:{port}/{path}</endpoint><region>us-east-1</region>
 <access_key_id>{key}</access_key_id><secret_access_key>unused</secret_access_key>
 <!-- The engine must start while the bucket is unreachable. -->
 <skip_access_check>1</skip_access_check>
 <s3_retry_attempts>10</s3_retry_attempts>
-</{BACKUP_DISK}></disks></storage_configuration>",
-            escape(path)
+</{BACKUP_DISK}></disks></storage_configuration>
+<s3><{BACKUP_DISK}><endpoint>http://127.0.0.1:{port}/{path}</endpoint><region>us-east-1</region>
+<access_key_id>{key}</access_key_id><secret_access_key>unused</secret_access_key></{BACKUP_DISK}></s3>",
+            path = escape(path)
         ),
     }
 }
@@ -241,7 +256,7 @@ fn server(dir: &Path, limits: &Limits, sections: &str) -> String {
     )
 }
 
-fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
+fn users(Config { limits, peering, backups, .. }: &Config, passwords: &Passwords) -> String {
     // What `remote()` needs, and the table that keeps its connections. The engine's `network` limits both.
     let [remote, pool] = [("READ", ""), ("READ, WRITE", "ARBITRARY ")].map(|(access, kind)| {
         let grants = format!(
@@ -249,14 +264,14 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
              <query>GRANT NAMED COLLECTION ON {COLLECTION}</query>\
              <query>GRANT SELECT(free_space, total_space) ON system.disks</query>"
         );
-        if has_peers { grants } else { String::new() }
+        if peering.is_some() { grants } else { String::new() }
     });
     let grant = |rights| {
         joined(metaflow_schema::ddl::databases(), |database| {
             format!("<query>GRANT {rights} ON {database}.*</query>")
         })
     };
-    let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
+    let (write, read) = (grant(WRITER_GRANTS) + backup_grant(backups.as_ref()), grant("SELECT, dictGet"));
     let fixed = joined(FIXED_SETTINGS, |setting| format!("<{setting}><readonly/></{setting}>"));
     let (writer, reader) = (authentication(&passwords.writer), authentication(&passwords.reader));
     format!(
@@ -311,6 +326,15 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
         limits.usable_memory_bytes() / 2,
         limits.readers_memory_bytes(),
     )
+}
+
+/// Lets the node's user verify a backup's files. The sandbox limits what else that could read.
+fn backup_grant(backups: Option<&Backups>) -> &'static str {
+    match backups {
+        None => "",
+        Some(Backups::Directory(_)) => "<query>GRANT READ ON FILE</query>",
+        Some(Backups::Bucket { .. }) => "<query>GRANT READ ON S3</query>",
+    }
 }
 
 /// Only hashes, because the engine can read the file, and so can its users.
