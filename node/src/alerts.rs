@@ -252,7 +252,11 @@ impl<S> Context<S> {
         let is_owner = snapshot.placement().is_none_or(|placement| {
             let primary = placement.servers(ANY_REGION, shard_of(hash)).primary();
             let view = self.inspector.cluster.view();
-            primary.is_some_and(|primary| owner(&view, primary.get(), hash) == view.own)
+            // Built-in rules need no store. If they moved as it returns, both owners would resolve its alerts.
+            let stays = group_id.starts_with(rules::BUILTIN) && group_id != detector::ID;
+            primary.is_some_and(|primary| {
+                view.own == if stays { primary.get() } else { owner(&view, primary.get(), hash) }
+            })
         });
         is_owner && !self.inspector.lifecycle.is_stopping()
     }

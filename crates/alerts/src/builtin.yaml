@@ -24,6 +24,13 @@ groups:
         annotations:
           summary: "{{ $value | humanize1024 }}B are free on the data disk of {{ $labels.node }}"
 
+      - alert: StoreDiskAlmostFull
+        check: store_disk_almost_full
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanize1024 }}B are free on the disk of store server {{ $labels.server }}"
+
       - alert: CertificateExpiring
         check: certificate_expiring
         labels: { severity: warning }
@@ -54,11 +61,25 @@ groups:
         annotations:
           summary: "Store server {{ $labels.server }} is down or lacks rows: see metaflow ctl store list"
 
+      - alert: ShardDown
+        check: shard_down
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "Queries are partial: no complete store server responds{{ with $labels.shard }} in {{ . }}{{ end }}"
+
+      - alert: NodeDown
+        check: node_down
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.node }} is dead or unreachable: see metaflow ctl member list"
+
       - alert: StoreReplaced
         check: store_replaced
         labels: { severity: critical }
         annotations:
-          summary: "A store was replaced ({{ $labels.loss }}): see metaflow ctl loss list"
+          summary: "The store has lost rows ({{ $labels.loss }}): see metaflow ctl loss list"
 
   # The checks supply the summaries, and an incident's severity.
   - name: builtin-services

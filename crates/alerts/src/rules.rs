@@ -59,12 +59,15 @@ pub enum Check {
     StoreDown,
     StoreDegraded,
     StoreReplaced,
+    StoreDiskAlmostFull,
+    ShardDown,
+    NodeDown,
     Incident,
     ErrorBudgetBurn,
 }
 
 impl Check {
-    const NAMES: [(&str, Self); 10] = [
+    const NAMES: [(&str, Self); 13] = [
         ("agent_silent", Self::AgentSilent),
         ("ingestion_lag", Self::IngestionLag),
         ("disk_almost_full", Self::DiskAlmostFull),
@@ -73,6 +76,9 @@ impl Check {
         ("store_down", Self::StoreDown),
         ("store_degraded", Self::StoreDegraded),
         ("store_replaced", Self::StoreReplaced),
+        ("store_disk_almost_full", Self::StoreDiskAlmostFull),
+        ("shard_down", Self::ShardDown),
+        ("node_down", Self::NodeDown),
         ("incident", Self::Incident),
         ("error_budget_burn", Self::ErrorBudgetBurn),
     ];

@@ -8,12 +8,14 @@ use metaflow_alerts::{
     Labels,
     notification::{IMPACT_ANNOTATION, INCIDENT_LABEL},
 };
+use metaflow_api::stores::StoreServer;
 use metaflow_api::{diagnosis::State, incidents::Incident, losses::LossKind, objectives::Objective};
 use metaflow_diagnosis::objectives::Burning;
 use metaflow_promql::Series;
 
 use crate::cluster::fleet::{Fleet, SILENT_SECONDS_MAX};
 use crate::cluster::membership::View;
+use crate::cluster::stores::members;
 use crate::history::History;
 use crate::inspect::{self, Inspector, Topic, Vitals};
 
@@ -40,9 +42,17 @@ pub(super) async fn measure(
         return History::of(fleet).run(move |history| detected(check, history, now)).await;
     }
     if check == Check::StoreReplaced {
-        let losses = fleet.open_losses().filter(|loss| loss.kind == LossKind::Store);
+        let losses = fleet.open_losses().filter(|loss| loss.kind != LossKind::Wal);
         let values = losses.map(|loss| sample([("loss", loss.id.as_str())], 1.0)).collect();
         return Ok(Samples { values, ..Samples::default() });
+    }
+    if check == Check::NodeDown {
+        let view = inspector.cluster.view();
+        let values = view.dead().map(|it| sample([("node", it.metadata.name.as_str())], 1.0)).collect();
+        return Ok(Samples { values, ..Samples::default() });
+    }
+    if check == Check::StoreDiskAlmostFull {
+        return Ok(filling_disks(&members::list(&inspector.components.require()?.store).await));
     }
     let nodes = inspect::query_cluster::<Vitals>(inspector, &Topic::Vitals, None).await;
     let nodes = nodes.map_err(|error| error.to_string())?;
@@ -51,6 +61,10 @@ pub(super) async fn measure(
     if check == Check::StoreDegraded {
         let servers = BTreeSet::from_iter(nodes.responses().flat_map(|(_, vitals)| &vitals.degraded_servers));
         values.extend(servers.into_iter().map(|url| sample([("server", url.as_str())], 1.0)));
+    }
+    if check == Check::ShardDown {
+        let shards = BTreeSet::from_iter(nodes.responses().flat_map(|(_, vitals)| &vitals.missing_shards));
+        values.extend(shards.into_iter().map(|name| sample([("shard", name.as_str())], 1.0)));
     }
     let missing: Vec<_> = nodes.unresponsive().into_iter().map(|node| node.name).collect();
     let mut warnings: Vec<_> = missing.iter().map(|name| format!("node {name} did not respond")).collect();
@@ -62,6 +76,15 @@ pub(super) async fn measure(
         Coverage::Without("node", missing)
     };
     Ok(Samples { values, coverage, warnings, annotations: vec![] })
+}
+
+fn filling_disks(servers: &[StoreServer]) -> Samples {
+    let filling = servers.iter().filter(|it| members::is_filling(it));
+    let values =
+        filling.map(|it| sample([("server", it.url.as_str())], it.disk_free_bytes.unwrap_or(0) as f64));
+    let unknown = servers.iter().filter(|it| it.disk_free_bytes.is_none()).map(|it| it.url.clone());
+    let coverage = Coverage::Without("server", unknown.collect());
+    Samples { values: values.collect(), coverage, ..Samples::default() }
 }
 
 /// The mirrors of the shards whose nodes are all gone, or have one of the `missing` names.
@@ -149,6 +172,7 @@ async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
 fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<Series> {
     match check {
         Check::AgentSilent | Check::StoreDegraded | Check::StoreReplaced => Vec::new(),
+        Check::StoreDiskAlmostFull | Check::ShardDown | Check::NodeDown => Vec::new(),
         Check::Incident | Check::ErrorBudgetBurn => Vec::new(),
         Check::StoreDown => {
             Vec::from_iter(vitals.store_down_seconds.map(|seconds| sample([("node", node)], seconds as f64)))
@@ -178,6 +202,29 @@ fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<Series> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_store_disk_is_reported_before_partitions_are_dropped_and_stays_so_while_it_is_unknown() {
+        let server = |url: &str, disk: Option<(u64, u64)>| {
+            let (free, total) = disk.unzip();
+            let fields =
+                serde_json::json!({ "url": url, "shard": "", "role": "active", "state": "complete" });
+            StoreServer {
+                disk_free_bytes: free,
+                disk_total_bytes: total,
+                ..serde_json::from_value(fields).unwrap()
+            }
+        };
+        let disks = [
+            ("a", Some((1 << 30, 8 << 30))),
+            ("b", Some((2 << 30, 8 << 30))),
+            ("c", Some((1 << 40, 9 << 40))),
+            ("d", None),
+        ];
+        let Samples { values, coverage, .. } = filling_disks(&disks.map(|(url, disk)| server(url, disk)));
+        assert_eq!(Vec::from_iter(values.iter().map(|it| it.values[0])), [f64::from(1 << 30)]);
+        assert_eq!(coverage, Coverage::Without("server", vec!["d".to_owned()]));
+    }
 
     #[test]
     fn only_measurements_beyond_a_threshold_are_returned() {

@@ -17,6 +17,8 @@ pub(crate) struct Vitals {
     pub(crate) store_down_seconds: Option<u64>,
     /// The servers of the node's shard that are not complete, if it has several.
     pub(crate) degraded_servers: Vec<String>,
+    /// The shards that its queries lack, or read incompletely.
+    pub(crate) missing_shards: Vec<String>,
     /// The free and the total space of the data directory's file system.
     pub(crate) disk_bytes: (u64, u64),
     /// The setting that names each certificate, and its expiry in Unix seconds.
@@ -36,6 +38,7 @@ pub(super) async fn measure(
     servers.retain(|it| it.shard == topology.own && it.condition != Condition::Complete);
     let degraded_servers =
         servers.into_iter().map(|it| it.url).filter(|_| topology.own_urls().len() > 1).collect();
+    let missing_shards = topology.missing_shards();
     let (data_dir, tls) = (config.data_dir.clone(), config.tls.clone());
     let read = move || {
         let disk =
@@ -51,6 +54,7 @@ pub(super) async fn measure(
             lag_seconds: lag.map(|lag| lag.as_secs()),
             store_down_seconds,
             degraded_servers,
+            missing_shards,
             disk_bytes: (
                 disk.f_bavail.saturating_mul(disk.f_frsize),
                 disk.f_blocks.saturating_mul(disk.f_frsize),

@@ -131,5 +131,5 @@ fn group_names_are_unique() {
 fn builtin_rules_are_valid() {
     let file = parse_any(include_str!("../builtin.yaml"), "", NOW, true).unwrap();
     assert_eq!(file.warnings, [""; 0]);
-    assert_eq!(builtin().iter().map(|group| group.rules.len()).sum::<usize>(), 10);
+    assert_eq!(builtin().iter().map(|group| group.rules.len()).sum::<usize>(), 13);
 }

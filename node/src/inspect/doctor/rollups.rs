@@ -8,6 +8,8 @@ const NAME: &str = "rollups";
 const ADVICE: &str = "queries read raw rows meanwhile, and say so; if the lag does not shrink, check that \
                       all shards respond and each region's first one has a running node, and then give \
                       ClickHouse more CPU";
+/// While a shard is away, the job marks a whole week.
+const UNKNOWN_SECONDS_MIN: u32 = 7 * 86_400;
 
 /// `error` is why this node's last round failed.
 pub(super) fn check(progress: Option<Progress>, error: Option<&str>, now_seconds: u32) -> Check {
@@ -17,6 +19,11 @@ pub(super) fn check(progress: Option<Progress>, error: Option<&str>, now_seconds
         (Some(error), ..) => format!("failed to compute the rollups: {error}"),
         (None, None, _) => "a region has no rollups yet, or its first shard does not respond".to_owned(),
         (None, _, Some(lag)) => format!("the rollups are {} minutes behind", lag / 60),
+        // The job cannot know for which minutes a shard that it does not reach has rows.
+        _ if until.saturating_sub(from) >= UNKNOWN_SECONDS_MIN => {
+            "the rollups must be checked for the rows of a shard that was unreachable, or for very late ones"
+                .to_owned()
+        }
         _ if until > from => {
             let minutes = (until - from) / 60;
             format!(
@@ -42,6 +49,7 @@ mod tests {
             (None, None, "no rollups yet"),
             (at(5_400, (0, 0)), None, "10 minutes behind"),
             (at(5_940, (600, 780)), None, "3 minutes must be checked"),
+            (at(5_940, (0, UNKNOWN_SECONDS_MIN)), None, "a shard that was unreachable"),
         ] {
             let Check { health, found, .. } = check(progress, error, 6_000);
             assert!(health == Health::Warn && found.contains(expected), "{found}");

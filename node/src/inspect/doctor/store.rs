@@ -14,7 +14,8 @@ use metaflow_engine::supervisor;
 use metaflow_schema::TABLES;
 
 use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
-use crate::cluster::{membership::View, stores};
+use crate::cluster::membership::View;
+use crate::cluster::stores::{self, members};
 use crate::config;
 use crate::inspect::{Pipeline, query_store, status::excessive_lag, with_store_timeout};
 
@@ -95,32 +96,56 @@ pub(super) fn shards(view: &View, topology: &Topology) -> Vec<Check> {
     gaps.into_iter().map(|gap| Check::fail(name, gap.problem, gap.advice)).collect()
 }
 
-/// Checks that every server of a shard with several has all rows.
+/// Checks that every server of this node's shard has all rows, and room for more.
 async fn servers(store: &Store) -> Vec<Check> {
-    const NAME: &str = "store servers";
-    let (mut servers, own) = (stores::members::list(store).await, store.topology().own.to_string());
+    let (mut servers, own) = (members::list(store).await, store.topology().own.to_string());
     servers.retain(|server| server.shard == own);
-    let check =
-        |StoreServer { url, state, lag_seconds, repair, problem, disk_free_bytes, .. }: &StoreServer| {
-            let details = [
-                lag_seconds.map(|seconds| format!(" by {seconds} s")),
-                repair.map(|it| format!(", {} of {} steps repaired", it.done, it.total)),
-                disk_free_bytes.map(|bytes| format!(", {} MiB free", bytes >> 20)),
-                problem.as_ref().map(|problem| format!(": {problem}")),
-            ];
-            let found =
-                format!("{url} is {}{}", state.name(), String::from_iter(details.into_iter().flatten()));
-            match (state, problem) {
-                (StoreState::Complete, _) => Check::ok(NAME, found),
-                (_, None) => {
-                    Check::warn(NAME, found, "wait: it is being repaired, and is not read until then")
-                }
-                (_, Some(_)) => {
-                    Check::fail(NAME, found, "bring it back, or replace it: metaflow ctl store replace")
-                }
-            }
-        };
-    servers.iter().filter(|_| servers.len() > 1).map(check).collect()
+    let mut checks = Vec::new();
+    for server in &servers {
+        if servers.len() > 1 || members::is_filling(server) {
+            let is_cut_off =
+                server.state == StoreState::Unreachable && store.is_reached_by_mirror(&server.url).await;
+            checks.push(judge_server(server, is_cut_off));
+        }
+    }
+    checks
+}
+
+/// `is_cut_off` means that only this node cannot use the server.
+fn judge_server(server: &StoreServer, is_cut_off: bool) -> Check {
+    const NAME: &str = "store servers";
+    const MORE_SPACE: &str = "add space to its disk, or shorten the retention";
+    let StoreServer { url, state, lag_seconds, repair, problem, disk_free_bytes, .. } = server;
+    let details = [
+        lag_seconds.map(|seconds| format!(" by {seconds} s")),
+        repair.map(|it| format!(", {} of {} steps repaired", it.done, it.total)),
+        disk_free_bytes.map(|bytes| format!(", {} MiB free", bytes >> 20)),
+        problem.as_ref().map(|problem| format!(": {problem}")),
+    ];
+    let found = format!("{url} is {}{}", state.name(), String::from_iter(details.into_iter().flatten()));
+    match state {
+        _ if members::is_full(server) => Check::fail(NAME, found, MORE_SPACE),
+        StoreState::Unreachable if is_cut_off => Check::fail(
+            NAME,
+            found,
+            "it responds to its mirror: correct that problem, or this node's link to it",
+        ),
+        StoreState::Unreachable => {
+            Check::fail(NAME, found, "bring it back, or replace it: metaflow ctl store replace")
+        }
+        _ if problem.is_some() => {
+            Check::fail(NAME, found, "remove that cause; the repair is retried until then")
+        }
+        _ if members::is_filling(server) => {
+            Check::warn(NAME, format!("{found}: its disk is almost full"), MORE_SPACE)
+        }
+        StoreState::Complete => Check::ok(NAME, found),
+        StoreState::Behind | StoreState::Empty => Check::warn(
+            NAME,
+            found,
+            "wait: it is repaired from a complete server, and is not read until then",
+        ),
+    }
 }
 
 /// Reports a loss that no operator has acknowledged.
@@ -133,7 +158,7 @@ pub(super) fn loss(Loss { id, kind, description, .. }: Loss) -> Check {
             description,
             format!("restore a backup if there is one and you have not yet, and {accept}"),
         ),
-        LossKind::Wal => Check::warn(NAME, description, accept),
+        LossKind::Shard | LossKind::Wal => Check::warn(NAME, description, accept),
     }
 }
 
@@ -217,4 +242,36 @@ pub(super) fn state(ingester: &Ingester, dictionary: &Dictionary) -> Vec<Check> 
         }
     }
     checks
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_api::{inspect::Health, stores::StoreRole};
+
+    use super::*;
+
+    #[test]
+    fn a_server_is_judged_by_what_keeps_it_from_working() {
+        let check = |state, free_mib: u64, is_cut_off, expected: (Health, &str)| {
+            let server = StoreServer {
+                url: String::new(),
+                shard: String::new(),
+                role: StoreRole::Active,
+                state,
+                lag_seconds: None,
+                disk_free_bytes: Some(free_mib << 20),
+                disk_total_bytes: Some(1_500 << 20),
+                repair: None,
+                problem: None,
+            };
+            let check = judge_server(&server, is_cut_off);
+            assert!(check.health == expected.0 && format!("{check:?}").contains(expected.1), "{check:?}");
+        };
+        check(StoreState::Complete, 900, false, (Health::Ok, "900 MiB free"));
+        check(StoreState::Complete, 73, false, (Health::Warn, "almost full"));
+        check(StoreState::Behind, 900, false, (Health::Warn, "wait"));
+        check(StoreState::Behind, 0, false, (Health::Fail, "add space"));
+        check(StoreState::Unreachable, 900, false, (Health::Fail, "bring it back"));
+        check(StoreState::Unreachable, 900, true, (Health::Fail, "this node's link"));
+    }
 }
