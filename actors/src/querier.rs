@@ -451,12 +451,13 @@ impl<S: QueryBackend> Querier<S> {
             reads: _,
             freshness,
             seconds,
+            retained,
             dropped,
             narrowed: _,
             encoded,
         } = statement;
         let reuses_results = self.is_large() && freshness.is_some() && self.workload == Workload::Interactive;
-        self.record_freshness(freshness.take(), seconds.take(), dropped.take());
+        self.record_freshness(freshness.take(), seconds.take(), std::mem::take(retained), dropped.take());
         self.validate(regexes, limits).await?;
         for set in id_sets {
             if let Some(ids) = self.ids(set).await? {

@@ -6,11 +6,13 @@
 //!
 //! A store has shards, and a shard has servers. `topology` chooses among them by what `probes` have found,
 //! `regions` reads them, and `mirror` writes to them. `gaps` record what a server has missed, and `repair`
-//! closes them. `members` maintains the list of servers.
+//! closes them. `checkpoints` find a server that has lost what it had. `members` maintains the list of
+//! servers.
 
 mod access;
 mod backup;
 mod canceled;
+mod checkpoints;
 mod client;
 mod damage;
 mod deletion;
@@ -56,7 +58,7 @@ use gaps::Extent;
 use topology::Topology;
 
 pub use access::StoreAccess;
-pub use backup::{BackupLocation, BackupSize, Stage, StateTable};
+pub use backup::{BackupLocation, BackupSize, Chain, Stage, StateTable};
 pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
 pub use erasure::Erasable;
@@ -166,6 +168,7 @@ struct Shared {
     rollups: rollup::CachedProgress,
     resource_copies: resources::Copies,
     health: health::Health,
+    checkpoints: checkpoints::Checkpoints,
 }
 
 impl Store {
@@ -205,6 +208,7 @@ impl Store {
                 rollups: rollup::CachedProgress::default(),
                 resource_copies: resources::Copies::default(),
                 health: health::Health::default(),
+                checkpoints: checkpoints::Checkpoints::default(),
             }),
         }
     }

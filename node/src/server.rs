@@ -12,6 +12,7 @@ mod actor_metrics;
 mod backup_target;
 mod change_events;
 mod check;
+mod checkpoints;
 mod credentials;
 mod data_dir;
 mod limits;

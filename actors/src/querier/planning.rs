@@ -8,7 +8,7 @@ use std::{
 
 use metaflow_query::{
     Compiled, Preflight, PreflightResults, Statement, StoreState,
-    rollup::{Freshness, Progress},
+    rollup::{Freshness, Progress, Retained},
 };
 use metaflow_schema::rollup::INPUT_TABLES;
 use tokio::time::Instant;
@@ -83,9 +83,10 @@ impl<S: QueryBackend> Querier<S> {
         &self,
         freshness: Option<Freshness>,
         seconds: Option<Range<i64>>,
+        retained: Retained,
         dropped: Option<String>,
     ) {
-        let mut freshness = Freshness { seconds, ..freshness.unwrap_or_default() };
+        let mut freshness = Freshness { seconds, retained, ..freshness.unwrap_or_default() };
         freshness.warnings.extend(dropped);
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness);
     }

@@ -2,7 +2,8 @@
 //!
 //! It needs all of them, because a repair would copy the rows back from one that was left out. For the same
 //! reason, a deletion that failed half way must be repeated. A repair can also copy them from a server whose
-//! turn is still to come, so a deletion ends only when none has any.
+//! turn is still to come, so a deletion ends only when none has any. Each server then records its statements,
+//! for a mirror that later returns with an older disk (`repair::deletions`).
 
 use std::time::Duration;
 
@@ -61,14 +62,17 @@ impl Store {
         let mut pending: Vec<_> =
             servers.iter().flat_map(|(server, _)| rows.iter().map(move |rows| (server, rows))).collect();
         let all = pending.clone();
+        let statement =
+            |(table, condition): &(String, String)| format!("ALTER TABLE {table} DELETE WHERE {condition}");
+        let statements = Vec::from_iter(rows.iter().map(statement));
         for _ in 0..PASSES_MAX {
-            for (server, (table, condition)) in pending.drain(..) {
-                let sql = format!("ALTER TABLE {table} DELETE WHERE {condition}");
+            for (server, rows) in pending.drain(..) {
+                let sql = statement(rows);
                 let settings = [("mutations_sync", "1".to_owned())];
                 server.client().execute_within(&sql, &settings, STATEMENT_TIMEOUT).await?;
             }
             if servers.len() == 1 {
-                return Ok(());
+                return record(&servers, id, &statements).await;
             }
             self.wait_for_repairs().await?;
             for &(server, rows @ (table, condition)) in &all {
@@ -77,7 +81,7 @@ impl Store {
                 pending.extend((!client::parse_rows(found)?.is_empty()).then_some((server, rows)));
             }
             if pending.is_empty() {
-                return Ok(());
+                return record(&servers, id, &statements).await;
             }
         }
         Err(Error::Unfinished("matching rows keep arriving".to_owned()))
@@ -129,6 +133,13 @@ impl Store {
         }
         Ok(servers)
     }
+}
+
+async fn record(servers: &[(Store, String)], id: u64, statements: &[String]) -> Result<(), Error> {
+    for (server, _) in servers {
+        server.record_deletion(id, statements).await?;
+    }
+    Ok(())
 }
 
 /// The condition for the rows of a target that a deletion has found.

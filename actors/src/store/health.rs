@@ -1,15 +1,26 @@
 //! Whether the store responds, what time it has, and whether it still has what this node wrote to it.
 
 use std::{
+    ops::Range,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use futures::future::select_ok;
-use metaflow_schema::{ddl::SERVER_STATE, tables::DICTIONARY};
+use metaflow_query::rollup::table_name;
+use metaflow_schema::{
+    TABLES, Table,
+    ddl::ID_RANGES,
+    tables::{DICTIONARY, SERIES},
+};
 use tokio::time::{Instant, timeout};
 
-use super::{Error, PING_TIMEOUT, Store, topology::State};
+use super::{
+    Error, PING_TIMEOUT, Store, number,
+    regions::Shard,
+    row,
+    topology::{LostRange, State},
+};
 use crate::runtime::remote_clock::RemoteClock;
 
 /// What [`Store::ping`] has seen.
@@ -20,11 +31,13 @@ pub(super) struct Health {
     clock: RemoteClock,
 }
 
-/// Changes when the store loses tag values.
+/// Changes when the store loses rows or tag values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fingerprint {
-    /// Assigned when the tables of a shard's first server are created.
+    /// Assigned when the tables of a shard's first server are created, and after each loss.
     pub id: String,
+    /// What was lost before that, unless the store began empty.
+    pub loss: Option<LostRange>,
     /// A hash of the names of the tag tables' damaged parts; 0 without any, and `None` if it is unknown.
     pub damage: Option<u64>,
 }
@@ -63,19 +76,21 @@ impl Store {
         let topology = self.topology();
         if topology.is_mirrored() {
             // Its servers repair each other's damage.
-            let is_known = topology
+            let known = topology
                 .members_of(&topology.own)
-                .any(|(url, it)| it.is_reachable() && it.origin(url).is_some());
+                .find(|(url, it)| it.is_reachable() && it.origin(url) == Some(topology.origin.as_str()));
+            let origin = known.and_then(|(_, it)| it.state.as_ref()?.origin.clone());
             let unknown = || Error::Unknown("no server with the shard's data responds".to_owned());
-            return is_known
-                .then(|| Some(Fingerprint { id: topology.origin.clone(), damage: Some(0) }))
+            return origin
+                .map(|it| Some(Fingerprint { id: it.id, loss: it.loss, damage: Some(0) }))
                 .ok_or_else(unknown);
         }
-        let State { id, origin, .. } = match self.rows(&format!("SELECT * FROM {SERVER_STATE}")).await {
-            Err(error) if error.is_missing_table() => return Ok(None),
-            rows => State::parse("", rows?)?,
-        };
-        let id = origin.map_or(id, |origin| origin.id);
+        let State { id, origin, history, .. } =
+            match self.read_state(&self.server().unwrap_or_default(), false).await {
+                Err(error) if error.is_missing_table() => return Ok(None),
+                state => state?,
+            };
+        let (id, loss) = origin.map_or((id, history.loss), |origin| (origin.id, origin.loss));
         let sql = format!(
             "SELECT groupBitXor(cityHash64(table, name)) FROM system.detached_parts \
              WHERE database = '{}' AND startsWith(name, 'broken')",
@@ -83,6 +98,39 @@ impl Store {
         );
         // The user may lack the grant, which `doctor` reports.
         let damage = self.rows(&sql).await.ok().and_then(first).and_then(|hash| hash.parse().ok());
-        Ok(Some(Fingerprint { id, damage }))
+        Ok(Some(Fingerprint { id, loss, damage }))
+    }
+
+    /// The Unix second at which a node first used this shard's tables, which is now if none has.
+    pub async fn first_use(&self) -> Result<u32, Error> {
+        let sql = format!("SELECT toUInt32(if(count() > 0, min(time), now())) FROM {ID_RANGES}");
+        number(&self.rows(&sql).await?.concat().concat())
+    }
+
+    /// The Unix seconds of a shard's raw rows, which are empty without any. Fails unless a complete server
+    /// responds.
+    pub async fn stored_seconds(&self, shard: &Shard) -> Result<Range<u32>, Error> {
+        let topology = self.topology();
+        let url =
+            topology.choose(shard).filter(|url| topology.is_reachable(url) && topology.is_complete(url));
+        let url =
+            url.ok_or_else(|| Error::Unfinished(format!("no complete server of shard {shard} responds")))?;
+        // Series outlive their samples.
+        let is_raw =
+            |table: &&&Table| table.number != 0 && table.ttl_days.is_some() && table.name != SERIES.name;
+        let ranges = TABLES.iter().filter(is_raw).map(|table| {
+            format!(
+                "SELECT toUInt32(min(time)), toUInt32(max(time)) + {} FROM {} HAVING count() > 0",
+                table.interval.unwrap_or(1),
+                table_name(table)
+            )
+        });
+        let mut all: Option<Range<u32>> = None;
+        for cells in self.rows_on(url, &Vec::from_iter(ranges).join(" UNION ALL ")).await? {
+            let [start, end] = row(cells)?;
+            let (start, end): (u32, u32) = (number(&start)?, number(&end)?);
+            all = Some(all.map_or(start..end, |it| it.start.min(start)..it.end.max(end)));
+        }
+        Ok(all.unwrap_or(0..0))
     }
 }

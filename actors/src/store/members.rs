@@ -2,7 +2,7 @@
 //!
 //! Every node of a shard does all of this. The steps are idempotent, so there is no leader.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
 use metaflow_engine::regions::{RELAY_MACRO, URL_MACRO, placeholder};
@@ -10,11 +10,11 @@ use metaflow_schema::ddl::{SERVER_RECORDS, SERVER_STATE};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Error, Store,
+    Error, Extent, Store,
     gaps::Part,
     probes::{PROBE_TIMEOUT, cause},
     regions::{SHARDS_MAX, Shard},
-    topology::{Member, Origin, Role, SETTLE_TIME, Server, State, Topology, record},
+    topology::{Debt, Member, Origin, Role, SETTLE_TIME, Server, State, Topology, record},
 };
 
 /// Every insert is repeated for each, so more than this is a mistake.
@@ -160,6 +160,39 @@ struct Identity {
 }
 
 impl Topology {
+    /// The server to give an origin because none has any, and that origin.
+    pub fn founder(&self) -> Option<(&String, Origin)> {
+        let members = || self.members_of(&self.own);
+        let is_blank =
+            |(url, it): (&String, &Server)| it.is_reachable() && it.is_migrated() && it.origin(url).is_none();
+        if self.internal_replication || !members().all(is_blank) {
+            return None;
+        }
+        let states = members().filter_map(|(url, server)| Some((url, server, server.state.as_ref()?)));
+        let (url, server, state) = states.min_by_key(|(_, _, it)| {
+            (
+                it.origin.is_none(),
+                !it.has_data,
+                Reverse(it.history.loss.as_ref().map(|loss| loss.seconds.start)),
+            )
+        })?;
+        let (id, loss) =
+            state.origin.as_ref().map_or((&state.id, &state.history.loss), |it| (&it.id, &it.loss));
+        let (since, epoch) = (server.member.since, state.history.epoch);
+        Some((url, Origin { id: id.clone(), url: url.clone(), since, epoch, loss: loss.clone() }))
+    }
+
+    /// The notices that servers of this node's shard lack and can take, each with the Unix second from which
+    /// the server may lack rows.
+    pub fn missing_notices(&self) -> Vec<(Debt, u32)> {
+        let is_due = |debt: &&Debt| {
+            let is_usable = |(url, it): (&String, &Server)| *url == debt.server && it.is_reachable();
+            !self.debts.contains(&debt.notice()) && self.members_of(&self.own).any(is_usable)
+        };
+        let since = |debt: &Debt| u32::try_from(self.servers.get(&debt.source)?.gaps_since?).ok();
+        self.debts.iter().filter(is_due).map(|debt| (debt.notice(), since(debt).unwrap_or(0))).collect()
+    }
+
     /// Refuses a server in `store.urls` that is not this node's to write to.
     fn check_own(&self, url: &str, state: Option<&State>) -> Result<(), Error> {
         let own = self.own.to_string();
@@ -338,12 +371,7 @@ impl Store {
         if is_due {
             self.at(url).migrate().await?;
             self.refresh(url).await?;
-            self.update(|topology| {
-                topology
-                    .servers
-                    .entry(url.clone())
-                    .and_modify(|it| it.link.migrated = Some(it.id().to_owned()));
-            });
+            self.update(|topology| topology.note_migrated(url));
         }
         Ok(())
     }
@@ -386,19 +414,7 @@ impl Store {
     /// Gives one server an origin if none has any, so that the others are seeded from it.
     async fn found_shard(&self) -> Result<(), Error> {
         let topology = self.topology();
-        let members = || topology.members_of(&topology.own);
-        let is_blank =
-            |(url, it): (&String, &Server)| it.is_reachable() && it.is_migrated() && it.origin(url).is_none();
-        if topology.internal_replication || !members().all(is_blank) {
-            return Ok(());
-        }
-        let states = members().filter_map(|(url, server)| Some((url, server, server.state.as_ref()?)));
-        let Some((url, server, state)) = states.min_by_key(|(_, _, it)| (it.origin.is_none(), !it.has_data))
-        else {
-            return Ok(());
-        };
-        let id = state.origin.as_ref().map_or(&state.id, |origin| &origin.id).clone();
-        let origin = Origin { id, url: url.clone(), since: server.member.since };
+        let Some((url, origin)) = topology.founder() else { return Ok(()) };
         self.at(url).write_records(&[record("origin", "", &origin, None)]).await?;
         self.refresh(url).await
     }
@@ -406,12 +422,11 @@ impl Store {
     /// Records on each server that it is behind, so that this outlives the servers that hold its gaps.
     async fn write_notices(&self) -> Result<(), Error> {
         let topology = self.topology();
-        for debt in topology.debts.iter().filter(|debt| !topology.debts.contains(&debt.notice())) {
-            let is_usable = |(url, it): (&String, &Server)| *url == debt.server && it.is_reachable();
-            if topology.members_of(&topology.own).any(is_usable) {
-                self.at(&debt.server).open_gaps(&[debt.notice()], &[Part::Notice.into()]).await?;
-                self.refresh(&debt.server).await?;
-            }
+        for (notice, since) in topology.missing_notices() {
+            let (url, extent) =
+                (notice.server.clone(), Extent { part: Part::Notice, seconds: since..u32::MAX });
+            self.at(&url).open_gaps(&[notice], &[extent]).await?;
+            self.refresh(&url).await?;
         }
         Ok(())
     }

@@ -2,7 +2,8 @@
 //!
 //! Each server is read-after-write consistent by itself, so whatever makes a write idempotent on one server
 //! does so on each. A write is complete when every server has it, or one has it and holds a gap for each of
-//! the others. Where ClickHouse replicates, one server is enough.
+//! the others. That one must be complete while a complete one responds, or the shard would be left without
+//! any. Where ClickHouse replicates, one server is enough.
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     Error, Extent, Store,
+    gaps::Part,
     topology::{Debt, Server, Topology},
 };
 
@@ -27,7 +29,7 @@ type Target = (String, String);
 
 impl Topology {
     /// The servers that a write is attempted on.
-    fn targets(&self) -> Vec<Target> {
+    pub fn targets(&self) -> Vec<Target> {
         let filters: [fn(&Server) -> bool; 3] = [
             |it| it.is_reachable() && it.is_migrated() && !it.is_avoided(),
             |it| it.is_reachable() && it.is_migrated(),
@@ -38,7 +40,31 @@ impl Topology {
             let servers = self.members_of(&self.own).filter(|(_, server)| filter(server));
             servers.map(|(url, server)| (url.clone(), server.id().to_owned())).collect::<Vec<_>>()
         });
-        { choices }.find(|targets| !targets.is_empty()).unwrap_or_default()
+        { choices }.find(|targets| !targets.is_empty() && self.awaited(targets).is_none()).unwrap_or_default()
+    }
+
+    /// A complete server that responds, unless one of these is complete. A write must not go on without it,
+    /// however slow it is.
+    pub fn awaited(&self, holders: &[Target]) -> Option<&String> {
+        let is_usable =
+            |(url, it): &(&String, &Server)| it.is_reachable() && it.is_migrated() && self.is_complete(url);
+        let (url, _) = self.members_of(&self.own).find(is_usable)?;
+        (!holders.iter().any(|(holder, _)| self.is_complete(holder))).then_some(url)
+    }
+
+    /// Whether this server responds, and has mirrors of which none is complete.
+    pub(super) fn is_only_complete(&self, url: &str) -> bool {
+        let complete =
+            self.members_of(&self.own).map(|(it, _)| it.as_str()).filter(|it| self.is_complete(it));
+        self.is_mirrored() && self.is_reachable(url) && complete.eq([url])
+    }
+
+    /// Takes in debts that this node has just recorded, for rows from the Unix second `since` on.
+    pub fn add_debts(&mut self, debts: Vec<Debt>, since: Option<u64>) {
+        for debt in debts {
+            self.servers.entry(debt.source.clone()).and_modify(|it| it.note_gaps(since));
+            self.debts.insert(debt);
+        }
     }
 
     /// Whether requests to this server should be given up, because another one responds and it does not.
@@ -68,10 +94,14 @@ impl Store {
         F: Future<Output = Result<T, Error>>,
     {
         let topology = self.topology();
-        if topology.servers.is_empty() || topology.internal_replication || self.pinned.is_some() {
-            return write(self.clone()).await;
-        }
-        self.write_to(topology.targets(), Vec::new(), extent, write).await
+        let part = extent.part;
+        let value = if topology.servers.is_empty() || topology.internal_replication || self.pinned.is_some() {
+            write(self.clone()).await?
+        } else {
+            self.write_to(topology.targets(), Vec::new(), extent, write).await?
+        };
+        self.shared.checkpoints.note_write(part);
+        Ok(value)
     }
 
     /// Like [`Self::mirrored`], for data that `source` has already and `copy` gives to another server.
@@ -120,7 +150,13 @@ impl Store {
                 biased;
                 finished = attempts.next() => finished,
                 () = updates.wait_for(are_gone).map(drop) => None,
-                () = sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => None,
+                () = sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => {
+                    if pending.iter().any(|(url, _)| self.topology().awaited(&holders) == Some(url)) {
+                        deadline = Some(Instant::now() + GRACE);
+                        continue;
+                    }
+                    None
+                }
             };
             let Some((target, outcome)) = finished else { break };
             pending.retain(|it| *it != target);
@@ -133,6 +169,11 @@ impl Store {
         // An insert that is still running is either seen or fenced by the repair's claim.
         drop(attempts);
         let value = result?;
+        if let Some(url) = self.topology().awaited(&holders) {
+            return Err(Error::Unfinished(format!(
+                "{url} has not taken a write, and no other server is complete"
+            )));
+        }
         failed.append(&mut pending);
         self.record_misses(&holders, &failed);
         self.record_gaps(&holders, extent).await.map(|()| value)
@@ -198,10 +239,8 @@ impl Store {
             result = self.at(source).open_gaps(&debts, std::slice::from_ref(&extent)).await;
             if result.is_ok() {
                 if !debts.is_empty() {
-                    self.update(|topology| {
-                        topology.debts.extend(debts);
-                        topology.servers.entry(source.clone()).and_modify(Server::note_gaps);
-                    });
+                    let since = matches!(extent.part, Part::Rows(_)).then_some(extent.seconds.start.into());
+                    self.update(|topology| topology.add_debts(debts, since));
                 }
                 break;
             }

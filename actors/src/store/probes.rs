@@ -9,7 +9,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 use metaflow_query::distributed;
-use metaflow_schema::ddl::{ID_RANGES, SERVER_STATE};
+use metaflow_schema::ddl::ID_RANGES;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout},
@@ -19,7 +19,7 @@ use super::{
     Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store, client, number,
     regions::{Shard, connection_settings},
     row,
-    topology::{Server, State, Topology},
+    topology::{Server, Topology},
 };
 
 /// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
@@ -139,7 +139,11 @@ impl Store {
         let Some(server) = topology.servers.get(url) else { return };
         let is_own = server.member.shard == topology.own;
         let coordinator = topology.route(&[], None).coordinator.map(|url| self.at(&url));
-        let patience = (PROBE_TIMEOUT + topology.slowest_probe() * SLOWNESS_FACTOR).min(PROBE_TIMEOUT_MAX);
+        let patience = if topology.is_only_complete(url) {
+            PROBE_TIMEOUT_MAX
+        } else {
+            (PROBE_TIMEOUT + topology.slowest_probe() * SLOWNESS_FACTOR).min(PROBE_TIMEOUT_MAX)
+        };
         let result = timeout(patience, self.refresh(url)).await;
         let error = match result {
             Ok(Ok(())) => return,
@@ -154,26 +158,13 @@ impl Store {
         }
         let is_empty = error.is_missing_table();
         let reason = if is_empty { "it has no tables yet".to_owned() } else { cause(&error) };
-        self.update(|topology| {
-            let Some(server) = topology.servers.get_mut(url) else { return };
-            let link = &mut server.link;
-            if link.probed > Some(started) {
-                return;
-            }
-            if link.error.is_none() {
-                tracing::warn!(url, reason, "a store server is unreachable");
-            }
-            link.empty_since = is_empty.then(|| link.empty_since.unwrap_or(started));
-            link.error = Some(reason);
-        });
+        self.update(|topology| topology.observe_failure(url, reason, is_empty, started));
     }
 
     /// Reads a server's state, however long that takes. A failure is not recorded.
     pub(super) async fn refresh(&self, url: &String) -> Result<(), Error> {
         let started = Instant::now();
-        let rows =
-            self.rows_on(url, &format!("SELECT kind, key, value, version FROM {SERVER_STATE}")).await?;
-        let state = State::parse(url, rows)?;
+        let state = self.read_state(url, false).await?;
         self.update(|topology| {
             let was_reachable = topology.is_reachable(url);
             topology.observe(url, state, started);
@@ -211,6 +202,15 @@ impl Store {
         let [free, total] =
             row(timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await.ok()?.ok()?.pop()?).ok()?;
         number(&free).ok().zip(number(&total).ok())
+    }
+
+    /// Whether the server that this node reads reaches another one.
+    pub async fn is_reached_by_mirror(&self, url: &String) -> bool {
+        let remote = self.topology().remote([url]);
+        let sql = format!("SELECT * FROM {}", remote.call("database = view(SELECT 1)"));
+        let settings = connection_settings();
+        let query = self.query(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX);
+        timeout(PING_TIMEOUT, query).await.is_ok_and(|result| result.is_ok())
     }
 
     /// Another shard that has ID ranges of this node ID, if this node's own has none. Nodes claim ranges in

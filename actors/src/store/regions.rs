@@ -26,7 +26,10 @@ use tokio::time::{Instant, timeout};
 
 use super::{Error, Store, probes::PROBE_TIMEOUT_MAX, topology::Route};
 
-pub use super::topology::{Condition, Member, RepairProgress, Role, ServerStatus, Topology};
+pub use super::topology::{
+    Checkpoint, Condition, Debt, LostRange, Member, Origin, RepairProgress, Role, ServerStatus, State,
+    Topology,
+};
 pub use metaflow_engine::regions::Shard;
 
 /// The rollups' manifest counts missing shards in one byte.

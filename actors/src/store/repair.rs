@@ -5,6 +5,7 @@
 //! their progress on the server, and leave it to one another only to save work.
 
 mod copy;
+mod deletions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +39,7 @@ const DAMAGE_INTERVAL: Duration = Duration::from_secs(60);
 /// Row counts are compared only in partitions that ended this long ago, since the others are being written.
 const COMPARED_AFTER_SECONDS: u64 = 300;
 
-/// Rows that only one server had, which has been emptied or removed.
+/// Rows that only one server had, which has lost them or has been removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostRows {
     /// The server that had them, and its ID at that time.
@@ -46,6 +47,8 @@ pub struct LostRows {
     pub source_id: String,
     /// The server that lacks them.
     pub server: String,
+    /// The Unix second from which it has been behind, or 0.
+    pub since: u32,
 }
 
 /// One node's repairs of its shard.
@@ -78,10 +81,11 @@ impl Repairs {
         for (url, server) in topology.members_of(&topology.own) {
             let is_taken =
                 server.state.iter().flat_map(|it| it.repairers()).any(|it| it != store.shared.node_id);
-            if !server.is_reachable() || !server.is_migrated() || topology.is_complete(url) || is_taken {
-                continue;
+            if topology.is_complete(url) && server.link.repair_failures.0 > 0 {
+                store.update(|topology| topology.note_repair(url, None));
             }
-            if topology.can_repair(url, server)
+            if !is_taken
+                && topology.can_repair(url)
                 && let Err(error) = store.repair(url, report).await
             {
                 tracing::warn!(url, error = cause(&error), "failed to repair a store server, retrying");
@@ -133,6 +137,7 @@ impl Repairs {
         }
         for (target, has) in &servers {
             for (source, rows) in servers.iter().filter(|(source, _)| source != target) {
+                store.exchange_deletions(target, source).await?;
                 let differing = rows.iter().filter(|(key, rows)| **rows > 0 && has.get(key) != Some(rows));
                 let differing =
                     differing.map(|(&(part, start, end), _)| Extent { part, seconds: start..end });
@@ -152,26 +157,47 @@ impl Repairs {
 }
 
 impl Topology {
-    /// Whether a repair could make progress.
-    fn can_repair(&self, url: &str, server: &Server) -> bool {
-        if server.origin(url).is_none() {
-            return self.donor(url).is_some();
-        }
-        self.debts
-            .iter()
-            .any(|debt| debt.server == url && (self.is_reachable(&debt.source) || self.is_gone(debt)))
+    /// Whether a server needs a repair, and that could make progress.
+    pub fn can_repair(&self, url: &str) -> bool {
+        let server = self.servers.get(url).filter(|it| it.is_reachable() && it.is_migrated());
+        let can_close =
+            |debt: &Debt| debt.server == url && (self.is_reachable(&debt.source) || self.is_gone(debt));
+        server.is_some_and(|server| match server.origin(url) {
+            Some(_) => self.debts.iter().any(can_close),
+            None => self.donor(url).is_some(),
+        })
     }
 
-    /// The server to seed another one from. It may be behind, so a complete one is preferred.
-    fn donor(&self, url: &str) -> Option<(&String, &Server)> {
+    /// The notice of a debt to a complete server that responds, from which another one can get everything.
+    pub fn donor(&self, url: &str) -> Option<Debt> {
         let others = self.own_servers().filter(|(other, it)| *other != url && it.is_reachable());
-        let with_data =
-            others.filter(|(other, it)| it.origin(other).is_some() && it.member.role != Role::Retired);
+        let mut staying = others.filter(|(_, it)| it.member.role != Role::Retired);
         // What the server itself had before it was emptied is gone either way.
-        { with_data }.find(|(other, _)| self.is_complete(other))
+        staying.find(|(other, _)| self.is_complete(other)).map(|(other, it)| notice(url, other, it))
     }
 
-    fn is_gone(&self, debt: &Debt) -> bool {
+    /// The origin that a server gets when it is seeded from `donor`, or `None` if it has one.
+    pub fn origin_from(&self, donor: &str, url: &str) -> Option<Origin> {
+        let server = self.servers.get(url).filter(|it| it.origin(url).is_none())?;
+        let (since, epoch) = (server.member.since, server.state.as_ref()?.history.epoch);
+        let theirs = self.servers.get(donor)?.state.as_ref()?.origin.clone()?;
+        Some(Origin { url: url.to_owned(), since, epoch, ..theirs })
+    }
+
+    /// Takes in how this node's repair of a server has ended.
+    pub(super) fn note_repair(&mut self, url: &str, error: Option<&Error>) {
+        let Some(server) = self.servers.get_mut(url) else { return };
+        let failures = &mut server.link.repair_failures;
+        match error {
+            None => *failures = (0, String::new()),
+            // Another node is storing the same batches.
+            Some(Error::Fenced(_)) => {}
+            Some(error) => *failures = (failures.0.saturating_add(1), cause(error)),
+        }
+    }
+
+    /// Whether the source of a debt no longer has the rows.
+    pub fn is_gone(&self, debt: &Debt) -> bool {
         let source = self.servers.get(&debt.source);
         source.is_none_or(|it| {
             it.member.role == Role::Removed || it.is_reachable() && it.id() != debt.source_id
@@ -208,7 +234,9 @@ impl Store {
         url: &String,
         report: &impl Fn(LostRows) -> F,
     ) -> Result<(), Error> {
-        let progress = Mutex::new(RepairProgress { is_running: true, ..RepairProgress::default() });
+        let failure = || self.topology().servers.get(url).and_then(Server::repair_error);
+        let progress =
+            Mutex::new(RepairProgress { is_running: true, error: failure(), ..RepairProgress::default() });
         let current = || progress.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let publish = async |progress: RepairProgress| {
             let node = self.shared.node_id.to_string();
@@ -227,14 +255,16 @@ impl Store {
             }
             Ok(())
         };
-        publish(current()).await?;
-        let result = tokio::select! {
-            biased;
-            result = reporting => result,
-            result = Box::pin(self.close_all_gaps(url, &progress, report)) => result,
+        let result = match publish(current()).await {
+            Ok(()) => tokio::select! {
+                biased;
+                result = reporting => result,
+                result = Box::pin(self.close_all_gaps(url, &progress, report)) => result,
+            },
+            Err(error) => Err(error),
         };
-        let error = result.as_ref().err().map(cause);
-        let published = publish(RepairProgress { is_running: false, error, ..current() }).await;
+        self.update(|topology| topology.note_repair(url, result.as_ref().err()));
+        let published = publish(RepairProgress { is_running: false, error: failure(), ..current() }).await;
         self.probe_own_shard().await;
         result.and(published)
     }
@@ -245,15 +275,22 @@ impl Store {
         progress: &Mutex<RepairProgress>,
         report: &impl Fn(LostRows) -> F,
     ) -> Result<(), Error> {
+        let known = self.topology();
+        let sources = known.own_servers().filter(|(source, it)| *source != url && it.is_reachable());
+        let sources = Vec::from_iter(sources.map(|(source, _)| source));
+        for source in &sources {
+            self.exchange_deletions(url, source).await?;
+        }
         self.seed(url).await?;
         let (topology, target) = (self.topology(), self.at(url));
         let (notices, mut gaps): (Vec<_>, Vec<_>) =
             target.gaps_of(url).await?.into_iter().partition(|gap| gap.extent.part == Part::Notice);
-        let sources = topology.own_servers().filter(|(source, it)| *source != url && it.is_reachable());
-        for (source, _) in sources {
+        for source in sources {
             gaps.extend(self.at(source).gaps_of(url).await?);
         }
-        let (lost, gaps): (Vec<_>, Vec<_>) = gaps.into_iter().partition(|gap| topology.is_gone(&gap.debt));
+        // A source that has gone back to an older disk still has the rows of the gaps on that disk.
+        let (lost, gaps): (Vec<_>, Vec<_>) =
+            gaps.into_iter().partition(|gap| gap.debt.is_notice && topology.is_gone(&gap.debt));
         let steps = steps(gaps.into_iter().filter(|gap| topology.is_reachable(&gap.debt.source)));
         progress.lock().unwrap_or_else(PoisonError::into_inner).total = steps.len();
         for Step { source, extent, gaps } in steps {
@@ -261,7 +298,8 @@ impl Store {
             let (own, theirs): (Vec<_>, Vec<_>) = gaps.into_iter().partition(|gap| gap.debt.is_notice);
             target.close_gaps(&own).await?;
             self.at(&source).close_gaps(&theirs).await?;
-            progress.lock().unwrap_or_else(PoisonError::into_inner).done += 1;
+            let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
+            (progress.done, progress.error) = (progress.done + 1, None);
         }
         self.record_repair(url).await?;
         let (lost_notices, notices): (Vec<_>, Vec<_>) =
@@ -301,12 +339,13 @@ impl Store {
         let (topology, target) = (self.topology(), self.at(url));
         match topology.donor(url) {
             _ if gaps.is_empty() => return Ok(()),
-            Some((donor, server)) => self.open_all_gaps(url, donor, server).await?,
+            Some(donor) => self.open_all_gaps(donor).await?,
             None => {
-                for Debt { server, source, source_id, .. } in
-                    BTreeSet::from_iter(gaps.iter().map(|it| it.debt.clone()))
-                {
-                    if !report(LostRows { source, source_id, server }).await {
+                for debt in BTreeSet::from_iter(gaps.iter().map(|it| it.debt.clone())) {
+                    let starts = gaps.iter().filter(|it| it.debt == debt).map(|it| it.extent.seconds.start);
+                    let since = starts.min().unwrap_or(0);
+                    let Debt { server, source, source_id, .. } = debt;
+                    if !report(LostRows { source, source_id, server, since }).await {
                         return Err(Error::Unfinished("a loss of rows has not been recorded yet".to_owned()));
                     }
                 }
@@ -321,34 +360,36 @@ impl Store {
         let Some(server) = topology.servers.get(url).filter(|server| server.origin(url).is_none()) else {
             return Ok(());
         };
-        let (donor, source) =
-            topology.donor(url).ok_or_else(|| Error::Unfinished("no other server is complete".to_owned()))?;
-        let state = source.state.clone().unwrap_or_default();
+        let incomplete = || Error::Unfinished("no other server is complete".to_owned());
+        let donor = topology.donor(url).ok_or_else(incomplete)?;
+        let origin = topology.origin_from(&donor.source, url).ok_or_else(incomplete)?;
+        let state = topology.servers.get(&donor.source).and_then(|it| it.state.clone()).unwrap_or_default();
         if state.members.get(url).is_none_or(|member| member.since != server.member.since) {
-            return Err(Error::Unfinished(format!("{donor} does not list it yet")));
+            return Err(Error::Unfinished(format!("{} does not list it yet", donor.source)));
         }
         // From then on, every write either reaches it or leaves a gap.
         if state.has_data {
             sleep(SETTLE_TIME).await;
         }
-        self.open_all_gaps(url, donor, source).await?;
+        self.open_all_gaps(donor).await?;
         self.refresh(url).await?;
         if self.topology().servers.get(url).is_none_or(|now| now.id() != server.id()) {
             return Err(Error::Unfinished("it was emptied again".to_owned()));
         }
-        let id = source.origin(donor).unwrap_or_default().to_owned();
-        let origin = Origin { id, url: url.clone(), since: server.member.since };
         self.at(url).write_records(&[record("origin", "", &origin, None)]).await
     }
 
-    async fn open_all_gaps(&self, url: &str, donor: &str, source: &Server) -> Result<(), Error> {
-        let partitions = self.at(donor).partitions().await?.into_iter().filter(|(_, it)| it.rows > 0);
+    async fn open_all_gaps(&self, notice: Debt) -> Result<(), Error> {
+        let partitions =
+            self.at(&notice.source).partitions().await?.into_iter().filter(|(_, it)| it.rows > 0);
         let rows = partitions
             .filter_map(|(_, it)| extent_of(it.table, it.start))
             .filter(|it| it.part != Part::Rollups);
-        let whole = [Part::Retention, Part::IdRanges, Part::Dictionary, Part::Resources, Part::Rollups];
-        let extents: Vec<_> = whole.map(Extent::from).into_iter().chain(rows).collect();
-        self.at(url).open_gaps(&[notice(url, donor, source)], &extents).await
+        let whole = [Part::Retention, Part::IdRanges, Part::Dictionary, Part::Resources].map(Extent::from);
+        // The server may have kept the manifest of rollups that it has lost.
+        let rollups = Extent { part: Part::Rollups, seconds: 0..u32::MAX };
+        let extents: Vec<_> = whole.into_iter().chain([rollups]).chain(rows).collect();
+        self.at(&notice.server).open_gaps(std::slice::from_ref(&notice), &extents).await
     }
 
     async fn record_damage(&self, url: &String, known: u64) -> Result<(), Error> {

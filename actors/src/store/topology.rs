@@ -3,6 +3,7 @@
 //! A server is identified by its URL. The list of members is a map in which the highest version of an entry
 //! wins. Every server has a copy, and nodes merge the copies that their probes return.
 
+mod history;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -18,8 +19,10 @@ use metaflow_query::Remote;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-pub(super) use state::{Debt, Origin, State, record};
-pub use state::{Member, RepairProgress, Role};
+pub(super) use history::{Census, Partitions};
+pub use history::{Checkpoint, LostRange};
+pub(super) use state::record;
+pub use state::{Debt, Member, Origin, RepairProgress, Role, State};
 
 /// A node acts on a server's state for this long after it requested it. Repairs rely on that; see
 /// [`SETTLE_TIME`].
@@ -28,6 +31,8 @@ const FRESH_FOR: Duration = Duration::from_secs(6);
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(8);
 /// A replica whose oldest missing insert is older than this is not read.
 const DELAY_SECONDS_MAX: u64 = 5;
+/// Healthy repairs fail once or twice, as when a starting node kills its own statements.
+const REPAIR_FAILURES_MIN: u32 = 3;
 
 /// The store as one node sees it. Without servers, the store is the one that the node was given.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -62,6 +67,9 @@ pub(super) struct Server {
     /// The gaps that it is known to hold were recorded before this Unix second of its clock.
     #[serde(default)]
     gaps_until: u64,
+    /// The Unix second at which they begin, if that is known.
+    #[serde(default)]
+    pub(super) gaps_since: Option<u64>,
     #[serde(skip)]
     pub(super) link: Link,
 }
@@ -85,6 +93,9 @@ pub(super) struct Link {
     pub(super) avoided_until: Option<Instant>,
     /// How often that has happened in a row.
     pub(super) misses: u32,
+    /// How often this node has failed to repair it in a row, and the last cause. It may be unable to take a
+    /// record of that.
+    pub(super) repair_failures: (u32, String),
 }
 
 impl Default for Link {
@@ -98,6 +109,7 @@ impl Default for Link {
             migrated: None,
             avoided_until: None,
             misses: 0,
+            repair_failures: (0, String::new()),
         }
     }
 }
@@ -136,15 +148,30 @@ pub(super) struct Route {
 
 impl Server {
     pub(super) fn new(member: Member) -> Self {
-        Self { member, state: None, gaps_until: 0, link: Link::default() }
+        Self { member, state: None, gaps_until: 0, gaps_since: None, link: Link::default() }
     }
 
-    /// Notes that it holds gaps for another server now.
-    pub(super) fn note_gaps(&mut self) {
+    /// Notes that it holds gaps for another server now, for rows from the Unix second `since` on.
+    pub(super) fn note_gaps(&mut self, since: Option<u64>) {
+        self.gaps_since = self.gaps_since.into_iter().chain(since).min();
         // Both terms are rounded down.
         let now =
             self.state.as_ref().zip(self.link.probed).map(|(it, at)| it.now + at.elapsed().as_secs() + 2);
         self.gaps_until = now.unwrap_or(u64::MAX);
+    }
+
+    /// Why this node's repairs of it keep failing.
+    pub(super) fn repair_error(&self) -> Option<String> {
+        let (count, cause) = &self.link.repair_failures;
+        (*count >= REPAIR_FAILURES_MIN).then(|| cause.clone())
+    }
+
+    /// The last report on its repair, or this node's own failure if no node is at work.
+    fn repair(&self) -> Option<RepairProgress> {
+        let state = self.state.as_ref()?;
+        let failure = self.repair_error().filter(|_| state.repairers().next().is_none());
+        let failure = failure.map(|error| RepairProgress { error: Some(error), ..RepairProgress::default() });
+        failure.or_else(|| state.last_repair())
     }
 
     pub(super) fn is_reachable(&self) -> bool {
@@ -156,7 +183,7 @@ impl Server {
         self.link.probed.is_some_and(|probed| probed + FRESH_FOR > at)
     }
 
-    /// Changes when its tables are created again.
+    /// Changes when it is emptied, or has lost rows.
     pub(super) fn id(&self) -> &str {
         self.state.as_ref().map_or("", |state| &state.id)
     }
@@ -221,7 +248,7 @@ impl Topology {
             .map(|(url, server)| {
                 let condition = self.condition(url, server);
                 let is_repairable = matches!(condition, Condition::Behind(_) | Condition::Empty);
-                let repair = server.state.as_ref().filter(|_| is_repairable).and_then(|it| it.last_repair());
+                let repair = server.repair().filter(|_| is_repairable);
                 let Member { shard, role, .. } = server.member.clone();
                 ServerStatus { url: url.clone(), shard, role, condition, repair }
             })
@@ -243,6 +270,7 @@ impl Topology {
                 let oldest = gaps.filter(|gaps| gaps.debt.server == url).map(|gaps| gaps.oldest).min();
                 Condition::Behind(oldest.filter(|it| *it > 0).map(|it| state.now.saturating_sub(it)))
             }
+            (_, Some(state)) if state.history.epoch > 0 => Condition::Behind(None),
             _ => Condition::Empty,
         }
     }
@@ -290,7 +318,7 @@ impl Topology {
     }
 
     /// Whether a server has all rows of its shard, as far as is known.
-    pub(super) fn is_complete(&self, url: &str) -> bool {
+    pub fn is_complete(&self, url: &str) -> bool {
         let Some(server) = self.servers.get(url) else { return false };
         if self.internal_replication {
             let delay = server.state.as_ref().and_then(|state| state.delay_seconds);
@@ -356,7 +384,7 @@ impl Topology {
     }
 
     /// Adopts a member's entry if it is newer than the known one.
-    pub(super) fn merge(&mut self, url: &str, member: &Member) {
+    pub fn merge(&mut self, url: &str, member: &Member) {
         match self.servers.get_mut(url) {
             Some(known) if known.member.version >= member.version => {}
             Some(known) => known.member = member.clone(),
@@ -370,7 +398,7 @@ impl Topology {
     }
 
     /// Takes in the result of a probe that began at `started`.
-    pub(super) fn observe(&mut self, url: &str, state: State, started: Instant) {
+    pub fn observe(&mut self, url: &str, state: State, started: Instant) {
         let Some(server) = self.servers.get(url).filter(|it| it.link.probed <= Some(started)) else { return };
         let is_own = server.member.shard == self.own;
         let conflict = self.conflict(url, server, &state);
@@ -384,6 +412,7 @@ impl Topology {
             }
             self.update_debts(url, &state);
         }
+        let is_source = self.debts.iter().any(|debt| debt.source == url);
         let Some(server) = self.servers.get_mut(url) else { return };
         if !server.is_reachable() {
             (server.link.avoided_until, server.link.misses) = (None, 0);
@@ -391,14 +420,34 @@ impl Topology {
         (server.link.probed, server.link.empty_since) = (Some(started), None);
         (server.link.error, server.link.latency) = (conflict, started.elapsed());
         if server.is_reachable() {
-            let holds_gaps = state.gaps.iter().any(|it| !it.debt.is_notice);
+            let oldest = state.gaps.iter().filter(|it| !it.debt.is_notice).map(|it| it.oldest).min();
             server.state = Some(Arc::new(state));
-            if holds_gaps {
-                server.note_gaps();
+            if oldest.is_some() {
+                server.note_gaps(oldest);
+            } else if !is_source {
+                server.gaps_since = None;
             }
             if let Some(origin) = server.origin(url).filter(|_| is_own) {
                 self.origin = origin.to_owned();
             }
+        }
+    }
+
+    /// Takes in the failure of a probe that began at `started`.
+    pub fn observe_failure(&mut self, url: &str, reason: String, is_empty: bool, started: Instant) {
+        let link = self.servers.get_mut(url).map(|server| &mut server.link);
+        let Some(link) = link.filter(|link| link.probed <= Some(started)) else { return };
+        if link.error.is_none() {
+            tracing::warn!(url, reason, "a store server is unreachable");
+        }
+        link.empty_since = is_empty.then(|| link.empty_since.unwrap_or(started));
+        link.error = Some(reason);
+    }
+
+    /// Notes that a server has this release's tables.
+    pub fn note_migrated(&mut self, url: &str) {
+        if let Some(server) = self.servers.get_mut(url) {
+            server.link.migrated = Some(server.id().to_owned());
         }
     }
 

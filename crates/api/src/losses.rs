@@ -9,8 +9,10 @@ use crate::names::named_enum;
 named_enum! {
     /// What was lost.
     LossKind {
-        /// A store was replaced, so the rows of the previous one are missing.
+        /// A store was replaced or restored, or has lost files.
         Store = "store",
+        /// A shard was removed before its rows had expired. The rollups still count them.
+        Shard = "shard",
         /// A node started with an empty data directory, so its write-ahead log is missing.
         Wal = "wal",
     }
@@ -22,6 +24,11 @@ pub struct Loss {
     pub kind: LossKind,
     /// When it was noticed, in Unix seconds.
     pub time: u32,
+    /// The range in which rows are missing, in Unix seconds. Queries that reach into it are partial.
+    #[serde(default)]
+    pub start: Option<u32>,
+    #[serde(default)]
+    pub end: Option<u32>,
     pub description: String,
     pub is_acknowledged: bool,
 }

@@ -118,6 +118,8 @@ pub struct Statement {
     pub freshness: Option<rollup::Freshness>,
     /// The shortest range of Unix seconds that has all rows that it reads. `None` if it only reads names.
     pub seconds: Option<std::ops::Range<i64>>,
+    /// The part of that in which a loss of rows affects it.
+    pub retained: rollup::Retained,
     /// A warning if it lacks rows that were dropped to free disk space, which takes a preflight to know. It
     /// is also among the `notes`.
     pub dropped: Option<String>,
@@ -197,6 +199,7 @@ impl Statement {
             reads: vec![],
             freshness: None,
             seconds: None,
+            retained: rollup::Retained::default(),
             dropped: None,
             narrowed: None,
             encoded: None,

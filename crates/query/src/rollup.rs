@@ -58,6 +58,21 @@ pub struct Freshness {
     pub delays_one_sided: bool,
     /// See [`crate::Statement::seconds`].
     pub seconds: Option<Range<i64>>,
+    pub retained: Retained,
+}
+
+/// The shortest ranges of Unix seconds with the rows that a statement reads, within their retention.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Retained {
+    pub raw: Option<Range<i64>>,
+    pub rollups: Option<Range<i64>>,
+}
+
+impl Retained {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.raw = hull(self.raw.take(), other.raw);
+        self.rollups = hull(self.rollups.take(), other.rollups);
+    }
 }
 
 impl Progress {
@@ -80,6 +95,7 @@ impl Freshness {
         self.late = self.late.take().or(other.late);
         self.delays_one_sided |= other.delays_one_sided;
         self.seconds = hull(self.seconds.take(), other.seconds);
+        self.retained.merge(other.retained);
     }
 
     /// A note for each kind of rows that wait for the job.

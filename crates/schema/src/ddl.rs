@@ -197,8 +197,8 @@ ORDER BY deletion
 TTL time + INTERVAL 7 DAY
 COMMENT 'The rows that recent deletions have removed'";
 
-/// The view that nodes probe a server with: [`SERVER_RECORDS`], and rows of the same form for what is
-/// computed.
+/// The view that nodes probe a server with: [`SERVER_RECORDS`] without the kinds that are large, and rows of
+/// the same form for what is computed.
 pub const SERVER_STATE: &str = "flow_tag.server_state";
 
 fn server_state(is_replicated: bool) -> String {
@@ -210,7 +210,8 @@ fn server_state(is_replicated: bool) -> String {
         databases().join("', '")
     );
     format!(
-        "SELECT toString(kind) AS kind, key, value, version FROM {SERVER_RECORDS} FINAL\n\
+        "SELECT toString(kind) AS kind, key, value, version FROM {SERVER_RECORDS} FINAL \
+         WHERE kind NOT IN ('chain', 'deletion')\n\
          UNION ALL SELECT 'id', toString(uuid), toString(uptime()), toUInt64(now()) FROM system.tables \
          WHERE database = '{database}' AND name = '{name}'\n\
          UNION ALL SELECT 'ranges', '', '', count() FROM {ID_RANGES}\n\
@@ -225,6 +226,8 @@ fn server_state(is_replicated: bool) -> String {
 pub const BACKUP_DATABASE: &str = "metaflow_backup";
 /// If a server has a disk of this name, backups go there.
 pub const BACKUP_DISK: &str = "backups";
+/// The macro with the directory or the S3 URL at which a server can read the files of its backups.
+pub const BACKUP_MACRO: &str = "metaflow_backups";
 
 /// MetaFlow's databases.
 pub fn databases() -> Vec<&'static str> {

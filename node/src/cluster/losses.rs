@@ -1,13 +1,20 @@
 //! Keeps the record of lost data in the replicated settings, since a store cannot keep that of its own loss.
 //!
 //! Several nodes may notice the same loss, some of them days later. They derive the same ID for it, and the
-//! acknowledgment is a setting of its own, so that a late report does not undo it.
+//! acknowledgment is a setting of its own, so that a late report does not undo it. It brings no rows back,
+//! so results that reach into a lost range stay partial.
 
+use std::ops::Range;
+
+use metaflow_actors::metadata::placement::string_hash;
 use metaflow_actors::metadata::records::settings::{self, SettingsMap, Write};
 use metaflow_api::agents::MissingNode;
-use metaflow_api::losses::Loss;
+use metaflow_api::losses::{Loss, LossKind};
+use metaflow_query::{format_time, rollup::Retained};
 
 use super::fleet::Fleet;
+use crate::clock;
+use crate::monitoring::events::Kind;
 
 const LOSS_PREFIX: &str = "loss/";
 const ACKNOWLEDGED_PREFIX: &str = "loss-acknowledged/";
@@ -24,6 +31,19 @@ pub(crate) enum LossError {
     Failed(String),
 }
 
+/// The loss of the rows of these Unix seconds. All nodes that notice it must have the same `identity`.
+pub(crate) fn of_rows(kind: LossKind, identity: &str, cause: &str, seconds: Range<u32>) -> Loss {
+    let id = format!("{}-{:08x}", kind.name(), string_hash(0, identity) as u32);
+    let utc = |second: u32| format_time(i64::from(second) * 1_000_000, None).unwrap_or_default();
+    let range = match seconds {
+        Range { start: 0, end } => format!("before {}", utc(end)),
+        Range { start, end } => format!("from {} to {}", utc(start), utc(end)),
+    };
+    let description = format!("{cause}: rows {range} UTC are missing");
+    let (time, start, end) = (clock::seconds(), Some(seconds.start), Some(seconds.end));
+    Loss { id, kind, time, start, end, description, is_acknowledged: false }
+}
+
 impl Fleet {
     /// The recorded losses, oldest first.
     pub(crate) fn losses(&self) -> Vec<Loss> {
@@ -35,8 +55,16 @@ impl Fleet {
         self.losses().into_iter().filter(|loss| !loss.is_acknowledged)
     }
 
-    /// Records a loss, unless its ID is known.
-    pub(crate) async fn record_loss(&self, loss: Loss) -> Result<(), LossError> {
+    /// Why a result that has read these times lacks rows for good, if it does.
+    pub(crate) fn lost_rows(&self, read: &Retained) -> Option<String> {
+        affecting(&self.losses(), read)
+    }
+
+    /// Logs a loss, and records it unless its ID is known.
+    pub(crate) async fn report_loss(&self, loss: Loss) -> Result<(), LossError> {
+        tracing::error!(id = loss.id, "{}", loss.description);
+        let kind = if loss.kind == LossKind::Wal { Kind::Wal } else { Kind::Store };
+        self.events.record(kind, loss.id.as_str(), loss.description.clone());
         self.change_losses(move |kept| plan_record(kept, &loss)).await.map(drop)
     }
 
@@ -67,6 +95,20 @@ fn list(settings: &SettingsMap) -> Vec<Loss> {
     losses
 }
 
+fn affecting(losses: &[Loss], Retained { raw, rollups }: &Retained) -> Option<String> {
+    let is_read = |loss: &&Loss| {
+        let Some((start, end)) = loss.start.zip(loss.end) else { return false };
+        let mut reads = raw.iter().chain(rollups.iter().filter(|_| loss.kind != LossKind::Shard));
+        reads.any(|read| read.start < i64::from(end) && read.end > i64::from(start))
+    };
+    let found = Vec::from_iter(losses.iter().filter(is_read));
+    let Loss { description, .. } = found.last()?;
+    Some(match found.len() - 1 {
+        0 => description.clone(),
+        more => format!("{description}, and there are {more} more losses in metaflow ctl loss list"),
+    })
+}
+
 fn plan_record(kept: &SettingsMap, loss: &Loss) -> Result<Vec<Write>, LossError> {
     let key = format!("{LOSS_PREFIX}{}", loss.id);
     if kept.contains_key(&key) {
@@ -92,12 +134,29 @@ fn plan_acknowledge(kept: &SettingsMap, id: String) -> Result<Vec<Write>, LossEr
 
 #[cfg(test)]
 mod tests {
-    use metaflow_api::losses::LossKind;
-
     use super::*;
 
     fn loss(kind: LossKind, time: u32) -> Loss {
-        Loss { id: format!("id{time}"), kind, time, description: String::new(), is_acknowledged: false }
+        Loss { id: format!("id{time}"), time, ..of_rows(kind, "", "it broke", 60..120) }
+    }
+
+    #[test]
+    fn a_result_is_partial_if_it_reads_a_lost_range_also_after_the_acknowledgment() {
+        let check = |kind, raw, rollups| {
+            affecting(&[Loss { is_acknowledged: true, ..loss(kind, 1) }], &Retained { raw, rollups })
+        };
+        let note = "it broke: rows from 1970-01-01 00:01:00 to 1970-01-01 00:02:00 UTC are missing";
+        assert_eq!(check(LossKind::Store, None, Some(0..61)).as_deref(), Some(note));
+        assert_eq!(check(LossKind::Shard, Some(119..200), None).as_deref(), Some(note));
+        assert_eq!(check(LossKind::Store, Some(120..200), Some(0..60)), None);
+        assert_eq!(check(LossKind::Shard, None, Some(0..200)), None);
+    }
+
+    #[test]
+    fn a_loss_that_was_recorded_without_a_range_is_still_listed() {
+        let body = r#"{"id":"a","kind":"store","time":1,"description":"","is_acknowledged":false}"#;
+        let losses = list(&SettingsMap::from([(format!("{LOSS_PREFIX}a"), body.to_owned())]));
+        assert_eq!(Vec::from_iter(losses.iter().map(|it| (it.time, it.end))), [(1, None)]);
     }
 
     fn record(kept: &mut SettingsMap, loss: &Loss) {

@@ -66,7 +66,7 @@ pub(super) async fn status(
     if let Some(running) = running {
         problems.extend(excessive_lag(&running.pipeline, lag_max).await);
         problems.extend(stores::gaps(view, &running.store.topology()).into_iter().map(|gap| gap.problem));
-        let lost = running.fleet.open_losses().filter(|loss| loss.kind == LossKind::Store);
+        let lost = running.fleet.open_losses().filter(|loss| loss.kind != LossKind::Wal);
         problems.extend(lost.map(|loss| format!("{} (metaflow ctl loss list)", loss.description)));
     }
     problems.extend(dead.iter().map(|member| {

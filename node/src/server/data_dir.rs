@@ -93,6 +93,11 @@ impl DataDir {
         self.path.join("store-fingerprint")
     }
 
+    /// File that says how far each server of the store had got.
+    pub(super) fn store_checkpoints(&self) -> PathBuf {
+        self.path.join("store-checkpoints")
+    }
+
     /// File with the store's servers, and what they lacked when they last responded.
     pub(super) fn store_topology(&self) -> PathBuf {
         self.path.join("store-topology")

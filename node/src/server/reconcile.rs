@@ -1,4 +1,4 @@
-//! Watches the store, and reconciles it with this node after it has been replaced or damaged.
+//! Watches the store, and reconciles it with this node after it has been replaced, restored or damaged.
 //!
 //! The data directory remembers the store's [`Fingerprint`]. When that changes, the node writes again what it
 //! has written once and assumes to be there: its tables, ID range, tag values, resources and series. The new
@@ -13,8 +13,7 @@ use std::{
 
 use anyhow::Context as _;
 use metaflow_actors::metadata::dictionary::{ClaimStore as _, Name};
-use metaflow_actors::metadata::placement::string_hash;
-use metaflow_actors::store::{Fingerprint, LostRows, Store};
+use metaflow_actors::store::{Fingerprint, LostRows, Store, regions::LostRange};
 use metaflow_api::losses::{Loss, LossKind};
 use metaflow_intake::Intake;
 use tokio::{
@@ -27,7 +26,9 @@ use super::data_dir::DataDir;
 use super::pipeline::{insert_names, random};
 use crate::clock;
 use crate::cluster::fleet::Fleet;
+use crate::cluster::losses;
 use crate::cluster::membership::Membership;
+use crate::cluster::stores::backlog::ROW_AGE_SECONDS_MAX;
 use crate::config::{self, Config};
 use crate::monitoring::events::Kind;
 
@@ -89,7 +90,7 @@ fn read(file: &Path) -> anyhow::Result<Option<Fingerprint>> {
     };
     let parse = |(id, damage): (&str, &str)| Some((id.to_owned(), damage.parse().ok()?));
     let (id, damage) = text.trim().split_once(' ').and_then(parse).context("it is damaged: delete it")?;
-    Ok(Some(Fingerprint { id, damage: Some(damage) }))
+    Ok(Some(Fingerprint { id, loss: None, damage: Some(damage) }))
 }
 
 pub(super) struct Reconciler {
@@ -116,7 +117,7 @@ impl Reconciler {
         has_lost_wal: bool,
         membership: &Arc<Membership>,
     ) -> JoinHandle<()> {
-        if has_lost_wal && let Err(error) = report(&self.fleet, lost_wal(config)).await {
+        if has_lost_wal && let Err(error) = self.fleet.report_loss(lost_wal(config)).await {
             tracing::warn!(%error, "failed to record the loss");
         }
         self.check().await;
@@ -164,10 +165,11 @@ impl Reconciler {
             found = self.store.fingerprint().await?;
         }
         let found = found.context("the tables have disappeared again")?;
+        // On its first start, a node only knows of the losses that the store has a record of.
+        if known.fingerprint.as_ref().map_or(found.loss.is_some(), |before| before.id != found.id) {
+            self.report(&found).await?;
+        }
         if known.needs_repair(&found) {
-            if let Some(before) = known.fingerprint.as_ref().filter(|before| before.id != found.id) {
-                report(&self.fleet, self.replaced(before, &found)).await?;
-            }
             self.repair().await?;
         }
         known.save(found).await
@@ -196,35 +198,36 @@ impl Reconciler {
         Ok(())
     }
 
-    fn replaced(&self, before: &Fingerprint, found: &Fingerprint) -> Loss {
-        let name = if self.store.is_distributed() {
-            format!("the store of {}", self.store.topology().own)
-        } else {
-            "the store".to_owned()
+    /// Reports what the store lost when it got this fingerprint.
+    async fn report(&self, Fingerprint { id, loss, .. }: &Fingerprint) -> anyhow::Result<()> {
+        let LostRange { cause, seconds } = match loss {
+            Some(loss) => loss.clone(),
+            None => {
+                LostRange { cause: "was replaced".to_owned(), seconds: 0..self.store.first_use().await? + 1 }
+            }
         };
-        let hash = string_hash(0, format!("{} {}", before.id, found.id));
-        let description = format!(
-            "{name} was replaced: rows of the previous one are missing unless they were restored, and \
-             metrics that agents receive may take an hour to reappear"
-        );
-        let id = format!("store-{:08x}", hash as u32);
-        Loss { id, kind: LossKind::Store, time: clock::seconds(), description, is_acknowledged: false }
+        if seconds.is_empty() {
+            return Ok(());
+        }
+        let cause = if self.store.is_distributed() {
+            format!("the store of {} {cause}", self.store.topology().own)
+        } else {
+            format!("the store {cause}")
+        };
+        let loss = losses::of_rows(LossKind::Store, id, &cause, first_row(seconds.start)..seconds.end);
+        Ok(self.fleet.report_loss(loss).await?)
     }
 }
 
-pub(super) async fn report(fleet: &Fleet, loss: Loss) -> anyhow::Result<()> {
-    tracing::error!(id = loss.id, "{}", loss.description);
-    let kind = if loss.kind == LossKind::Wal { Kind::Wal } else { Kind::Store };
-    fleet.events.record(kind, loss.id.as_str(), loss.description.clone());
-    Ok(fleet.record_loss(loss).await?)
+pub(super) fn lost_rows(LostRows { source, source_id, server, since }: &LostRows) -> Loss {
+    let cause = format!("{source} was emptied, reverted or removed while {server} was behind it");
+    let seconds = first_row(*since)..clock::seconds() + 1;
+    losses::of_rows(LossKind::Store, &format!("{source_id} {server}"), &cause, seconds)
 }
 
-pub(super) fn lost_rows(LostRows { source, source_id, server }: &LostRows) -> Loss {
-    let description = format!(
-        "{source} was emptied or removed while {server} was behind it: the rows that only it had are missing"
-    );
-    let id = format!("store-{:08x}", string_hash(0, format!("{source_id} {server}")) as u32);
-    Loss { id, kind: LossKind::Store, time: clock::seconds(), description, is_acknowledged: false }
+/// The earliest time of the rows that are normally stored from this Unix second on.
+fn first_row(stored: u32) -> u32 {
+    u32::try_from(i64::from(stored) - ROW_AGE_SECONDS_MAX).unwrap_or(0)
 }
 
 fn lost_wal(config: &Config) -> Loss {
@@ -239,5 +242,5 @@ fn lost_wal(config: &Config) -> Loss {
          while agents resend their rows"
     );
     let id = format!("wal-{}-{time}", config.node_id);
-    Loss { id, kind: LossKind::Wal, time, description, is_acknowledged: false }
+    Loss { id, kind: LossKind::Wal, time, start: None, end: None, description, is_acknowledged: false }
 }

@@ -146,11 +146,15 @@ impl Restore<'_> {
     ) -> anyhow::Result<Vec<(String, u64)>> {
         let (Self { config, store, .. }, server) = (self, location.server());
         location.restore(&self.name, manifest.stages()).await.map_err(|error| anyhow!(explain(&error)))?;
-        if let config::Store::Server { .. } = config.store {
+        let is_external = matches!(config.store, config::Store::Server { .. });
+        let upkeep = is_external.then(|| Upkeep::new(store, config.shard(), None)).transpose()?;
+        server.migrate().await.context("failed to create ClickHouse tables")?;
+        let start = if manifest.has_rows { manifest.created } else { 0 };
+        let end = clock::seconds().max(start) + 1;
+        server.record_restore(start..end).await.context("failed to record the time that is lost")?;
+        if let Some(mut upkeep) = upkeep {
             // The server with data gets the shard's origin, and nodes seed the others from it.
-            shards::join(&mut Upkeep::new(store, config.shard(), None)?, store, || {}).await?;
-        } else {
-            store.migrate().await.context("failed to create ClickHouse tables")?;
+            shards::join(&mut upkeep, store, || {}).await?;
         }
         server.resume_expiry(config.node_id, config.retention.days).await?;
         server.skip_id_ranges().await.context("failed to reserve ID ranges")?;

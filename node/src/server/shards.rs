@@ -150,7 +150,7 @@ impl Follower {
 async fn repair(store: &Store, fleet: &OnceLock<Fleet>) {
     let report = |rows| async move {
         let Some(fleet) = fleet.get() else { return false };
-        reconcile::report(fleet, reconcile::lost_rows(&rows)).await.is_ok()
+        fleet.report_loss(reconcile::lost_rows(&rows)).await.is_ok()
     };
     let checking = async {
         let mut repairs = Repairs::new(store.clone());

@@ -18,7 +18,7 @@ use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::pipeline::Pipeline;
 use super::reconcile::{KnownStore, Reconciler};
-use super::{DataDir, Wiring, backup_target, limits, load, shards};
+use super::{DataDir, Wiring, backup_target, checkpoints, limits, load, shards};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
 use crate::api::receivers::{self, Receivers};
@@ -286,14 +286,15 @@ async fn log_broken_parts(store: &Store) {
     }
 }
 
-/// Creates the tables. Returns the task that follows external servers, after waiting for one of them.
+/// Creates the tables, after waiting for an external server. Returns the tasks that follow the servers.
 async fn prepare_store(
     config: &Config,
     dir: &DataDir,
     wiring: &Wiring,
     store: &Store,
     fleet: Arc<OnceLock<Fleet>>,
-) -> anyhow::Result<Option<JoinHandle<()>>> {
+) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let checkpoints = checkpoints::load(dir, store)?;
     let (lifecycle, membership) = (&wiring.http.lifecycle, &wiring.http.cluster.membership);
     let task = if let config::Store::Server { .. } = config.store {
         Some(shards::follow(config, (dir, lifecycle), store, membership, fleet).await?)
@@ -302,7 +303,7 @@ async fn prepare_store(
         None
     };
     log_broken_parts(store).await;
-    Ok(task)
+    Ok(task.into_iter().chain([tokio::spawn(checkpoints)]).collect())
 }
 
 impl StartedNode {
@@ -345,12 +346,19 @@ impl StartedNode {
 
     /// Stops everything in pipeline order.
     pub(super) async fn shutdown(self) {
-        let Self { engine, pipeline, watchers, .. } = self;
+        let Self { engine, store, pipeline, watchers, .. } = self;
         for follower in watchers {
             follower.abort();
         }
         pipeline.stop(ACTOR_SHUTDOWN_TIMEOUT).await;
         if let Some(engine) = engine {
+            // The last one may be half a minute old.
+            if !matches!(
+                tokio::time::timeout(store::PING_TIMEOUT, store.record_checkpoints()).await,
+                Ok(Ok(()))
+            ) {
+                tracing::warn!("failed to record a last checkpoint in the store");
+            }
             engine.stop().await;
         }
     }

@@ -284,11 +284,15 @@ impl Store {
     }
 
     /// The table function that reads a table on another server.
-    fn theirs(&self, url: &String, table: &str) -> String {
+    pub(super) fn theirs(&self, url: &String, table: &str) -> String {
         metaflow_query::distributed(table, &self.topology().remote([url]))
     }
 
-    async fn insert_copy(&self, sql: &str, settings: &[(&'static str, &str)]) -> Result<(), Error> {
+    pub(super) async fn insert_copy(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, &str)],
+    ) -> Result<(), Error> {
         let query_id = vec![("query_id", self.query_id())];
         let settings = [distributed_settings(), owned(&SETTINGS), owned(settings), query_id].concat();
         self.execute_within(sql, &settings, COPY_TIMEOUT).await.map(drop)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use metaflow_engine::regions::Shard;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::history::{History, LostRange};
 use crate::store::{Error, Removals, number, quoted, row};
 
 /// A repair whose node has not reported for this long is taken over by another.
@@ -42,22 +43,28 @@ impl Role {
 
 /// Identifies a shard's data across the replacement of its servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::store) struct Origin {
+pub struct Origin {
     /// The ID of the shard's first server.
     pub(in crate::store) id: String,
     /// The member that the server was when it got the data.
     pub(in crate::store) url: String,
     pub(in crate::store) since: u64,
+    /// The server's epoch at that time.
+    #[serde(default)]
+    pub(in crate::store) epoch: u64,
+    /// What the first server had lost when the data got this ID.
+    #[serde(default)]
+    pub(in crate::store) loss: Option<LostRange>,
 }
 
 /// `server` lacks rows that `source` has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(in crate::store) struct Debt {
-    pub(in crate::store) server: String,
-    pub(in crate::store) source: String,
-    pub(in crate::store) source_id: String,
+pub struct Debt {
+    pub server: String,
+    pub source: String,
+    pub source_id: String,
     /// Whether it is recorded on `server` rather than on `source`.
-    pub(in crate::store) is_notice: bool,
+    pub is_notice: bool,
 }
 
 impl Debt {
@@ -87,10 +94,12 @@ pub struct RepairProgress {
 
 /// What a probe returns. Only what decides completeness is kept across a node's restart.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(in crate::store) struct State {
-    /// ClickHouse picks it at random when the tables are created.
-    pub(in crate::store) id: String,
+pub struct State {
+    /// Changes when the tables are created again, and with each epoch.
+    pub id: String,
     pub(in crate::store) origin: Option<Origin>,
+    #[serde(skip)]
+    pub(in crate::store) history: History,
     /// The server's clock, in Unix seconds.
     #[serde(skip)]
     pub(in crate::store) now: u64,
@@ -128,13 +137,16 @@ pub(in crate::store) struct State {
 
 impl State {
     /// Parses the rows of [`SERVER_STATE`](metaflow_schema::ddl::SERVER_STATE) on the server with this URL.
-    pub(in crate::store) fn parse(url: &str, rows: Vec<Vec<String>>) -> Result<Self, Error> {
+    pub fn parse(url: &str, rows: Vec<Vec<String>>) -> Result<Self, Error> {
         let mut state = Self::default();
         for cells in rows {
             let [kind, key, value, version] = row(cells)?;
             let version: u64 = number(&version)?;
             match kind.as_str() {
                 "id" => (state.id, state.uptime_seconds, state.now) = (key, number(&value)?, version),
+                "checkpoint" => drop(state.history.checkpoints.insert(number(&key)?, version)),
+                "census" => (state.history.census, state.history.census_version) = (json(&value)?, version),
+                "loss" => (state.history.loss, state.history.epoch) = (Some(json(&value)?), version),
                 "ranges" => state.has_data = version > 0,
                 "origin" => state.origin = Some(json(&value)?),
                 "member" => drop(state.members.insert(key, json(&value)?)),
@@ -154,6 +166,14 @@ impl State {
                 _ => {}
             }
         }
+        let epoch = state.history.epoch;
+        state.history.tables_id = state.id.clone();
+        if epoch > 0 {
+            state.id = format!("{}.{epoch}", state.id);
+        }
+        // What an earlier epoch has recorded about the server's rows no longer holds.
+        state.origin = state.origin.filter(|origin| origin.epoch == epoch);
+        state.gaps.retain(|it| it.debt.is_notice || it.debt.source_id == state.id);
         Ok(state)
     }
 

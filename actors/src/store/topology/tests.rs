@@ -1,6 +1,7 @@
 //! Which servers are read and trusted, given what their probes have returned.
 
 use super::{state::Gaps, *};
+use crate::store::Error;
 
 const A: &str = "http://a:1";
 const B: &str = "http://b:1";
@@ -20,8 +21,13 @@ fn state(url: &str, id: &str, origin: &str, behind: &[&str]) -> State {
         is_notice: false,
     };
     state.gaps = behind.iter().map(|server| Gaps { debt: debt(server), oldest: 1 }).collect();
-    state.origin =
-        (!origin.is_empty()).then(|| Origin { id: origin.to_owned(), url: url.to_owned(), since: 0 });
+    state.origin = (!origin.is_empty()).then(|| Origin {
+        id: origin.to_owned(),
+        url: url.to_owned(),
+        since: 0,
+        epoch: 0,
+        loss: None,
+    });
     (state.id, state.has_data) = (id.to_owned(), true);
     state
 }
@@ -110,6 +116,34 @@ fn a_gap_is_forgotten_only_if_the_repair_came_after_it() {
         topology.observe(A, target, Instant::now());
         check(&topology, &[A], missing);
     }
+}
+
+#[test]
+fn a_write_waits_for_the_only_complete_server_while_it_responds() {
+    let (mut topology, only_a) = (topology(), [(A.to_owned(), A.to_owned())]);
+    [A, B].into_iter().for_each(|url| topology.note_migrated(url));
+    assert_eq!(topology.awaited(&only_a), None);
+    topology.observe(B, state(B, B, "eu", &[A]), Instant::now());
+    assert_eq!(topology.awaited(&only_a).map(String::as_str), Some(B));
+    assert!(topology.is_only_complete(B));
+    // Even if it has missed a write before.
+    topology.servers.get_mut(B).unwrap().link.avoided_until = Some(Instant::now() + Duration::from_secs(60));
+    assert_eq!(topology.targets().len(), 2);
+    lose(&mut topology, B);
+    assert_eq!(topology.targets(), only_a);
+}
+
+#[test]
+fn a_repair_that_keeps_failing_is_shown_although_the_server_takes_no_record_of_it() {
+    let mut topology = topology();
+    topology.observe(B, state(B, B, "eu", &[A]), Instant::now());
+    let (full, fenced) = (Error::Unknown("no space".to_owned()), Error::Fenced(String::new()));
+    let mut shown = |error| {
+        topology.note_repair(A, error);
+        topology.statuses().remove(0).repair.and_then(|it| it.error).unwrap_or_default()
+    };
+    let results = [Some(&fenced), Some(&full), Some(&full), Some(&fenced), Some(&full), None];
+    assert_eq!(results.map(&mut shown), ["", "", "", "", "no space", ""]);
 }
 
 #[test]

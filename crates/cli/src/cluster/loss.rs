@@ -24,12 +24,12 @@ const COLUMNS: [Column; 5] = [
 
 #[derive(Debug, Subcommand)]
 pub enum LossCommand {
-    /// List the stores that were replaced and the nodes that lost their write-ahead log, oldest first.
+    /// List the time ranges that the store has lost and the nodes that lost their write-ahead log, oldest first.
     List {
         #[command(flatten)]
         view: View,
     },
-    /// Accept a loss, so that status, doctor and alerts no longer report it.
+    /// Accept a loss, so that status, doctor and alerts no longer report it. Queries over it stay partial.
     Acknowledge {
         /// The loss's ID in the list.
         id: String,

@@ -18,7 +18,7 @@ use crate::{
     preflight::Returns,
     re2::{compiled_size, disambiguate},
     render::{SQL_BYTES_MAX, Sql, counting::Seconds, id_rows, id_set, text, with_constants},
-    rollup::{Freshness, hull},
+    rollup::{Freshness, Retained, hull},
 };
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
@@ -47,6 +47,7 @@ pub(crate) struct Budget {
     reads: RefCell<Vec<String>>,
     freshness: RefCell<Option<Freshness>>,
     seconds: RefCell<Option<Seconds>>,
+    retained: RefCell<Retained>,
     dropped: Cell<Option<(i64, &'static str)>>,
 }
 
@@ -175,6 +176,11 @@ impl Budget {
         self.seconds.replace(hull(self.seconds.take(), Some(seconds)));
     }
 
+    /// Extends [`Statement::retained`].
+    pub(crate) fn record_retained(&self, retained: Retained) {
+        self.retained.borrow_mut().merge(retained);
+    }
+
     /// Records that rows before this Unix second are missing; see [`Statement::dropped`].
     pub(crate) fn record_dropped(&self, until: i64, signal: Signal) {
         self.dropped.set(self.dropped.get().max(Some((until, signal.name()))));
@@ -217,6 +223,7 @@ impl Budget {
             reads,
             freshness,
             seconds,
+            retained: self.retained.take(),
             dropped,
             ..Statement::new(sql, columns, rows)
         })

@@ -7,10 +7,11 @@ use metaflow_schema::{
     epochs::UsedSince,
     retention::{DAYS_MAX, KEPT_SECONDS, Signal},
     rollup::Rollup,
-    tables::SERIES,
+    tables::{SERIES, rollup::MANIFEST},
 };
 
 use super::budget::Budget;
+use crate::rollup::Retained;
 use crate::{
     Error, Request,
     clock::Clock,
@@ -187,9 +188,15 @@ impl Range {
         self.lower.is_some_and(|start| dropped_until(table, start, clock, budget).is_some())
     }
 
-    /// Records how much a full disk has cost a table of `read`, which is a part of this range. As for expired
-    /// rows, a range without a start is about whatever is stored.
+    /// Records that a table is read for `read`, which is a part of this range, and how much of that a full disk
+    /// has cost it. As for expired rows, a range without a start is about whatever is stored.
     pub(super) fn record_drops(self, table: &Table, read: &Seconds, clock: &Clock, budget: &Budget) {
+        let retained = Some(read.start.max(first_stored(table, clock))..read.end).filter(|it| !it.is_empty());
+        if table.is_rollup() {
+            budget.record_retained(Retained { raw: None, rollups: retained });
+        } else if table.ttl_days.is_some() && !std::ptr::eq(table, &MANIFEST) {
+            budget.record_retained(Retained { raw: retained, rollups: None });
+        }
         // PromQL searches `series` for any metric. Those that are stored there lose their samples first.
         let signal = Signal::of(table).filter(|_| !std::ptr::eq(table, &SERIES));
         let Some((start, signal)) = self.start(clock).or(self.upper).zip(signal) else { return };

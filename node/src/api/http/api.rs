@@ -224,7 +224,7 @@ pub(super) async fn with_caveats<T, E, F: Future<Output = Result<T, E>>>(
             let (view, topology) = (services.cluster.view(), components.store.topology());
             (
                 QueryOutcome::Answered,
-                Ok((value, Caveats::new(&view, &topology, &missing, querier.freshness()))),
+                Ok((value, Caveats::new(&view, &topology, &components.fleet, &missing, querier.freshness()))),
             )
         }
         Err(error) => match refused(&error) {

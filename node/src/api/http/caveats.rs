@@ -7,12 +7,13 @@ use metaflow_api::query::Partial;
 use metaflow_query::rollup::Freshness;
 
 use crate::clock;
+use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::View;
 use crate::cluster::stores::{self, backlog};
 
 #[derive(Debug, Default)]
 pub(super) struct Caveats {
-    /// Set if shards are missing, rows wait for a dead node, or the rollups are behind.
+    /// Set if shards are missing, rows are lost or wait for a dead node, or the rollups are behind.
     pub(super) partial: Option<Partial>,
     /// A warning if a node is behind with rows that the query has read.
     pub(super) store_lag: Option<String>,
@@ -27,16 +28,20 @@ impl Caveats {
     pub(super) fn new(
         view: &View,
         topology: &Topology,
+        fleet: &Fleet,
         missing: &MissingShards,
         freshness: Freshness,
     ) -> Self {
         let rollup_delays = freshness.delays();
-        let Freshness { provisional_since, lag, warnings, seconds, late: _, delays_one_sided: _ } = freshness;
+        let Freshness { provisional_since, lag, warnings, seconds, retained, late: _, delays_one_sided: _ } =
+            freshness;
         let partial = stores::partial(view, topology, &missing.names()).or_else(|| {
             let message =
                 format!("partial result: {}", backlog::stranded(view, topology, seconds.as_ref()?)?);
             Some(Partial { missing_regions: vec![], message })
         });
+        let lost = fleet.lost_rows(&retained).map(|reason| format!("partial result: {reason}"));
+        let partial = with_reason(partial, lost);
         let store_lag = seconds.and_then(|read| backlog::delayed(view, &read, clock::seconds().into()));
         Self { partial: with_reason(partial, lag), store_lag, rollup_delays, warnings, provisional_since }
     }

@@ -17,7 +17,7 @@ const LAG_SECONDS_MAX: i64 = 15;
 const RECENT_LAG_SECONDS_MAX: i64 = 290;
 /// A row is at most this much older than the lag: per-minute rows have the time of their minute's start, and
 /// the time for which nobody has read them is no lag.
-const ROW_AGE_SECONDS_MAX: i64 = 90 + UNREAD_AGE_MAX.as_secs().cast_signed();
+pub(crate) const ROW_AGE_SECONDS_MAX: i64 = 90 + UNREAD_AGE_MAX.as_secs().cast_signed();
 /// Agents have moved on from a dead node after this time.
 const FAILOVER_SECONDS: i64 = 60;
 

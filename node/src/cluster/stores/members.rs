@@ -6,12 +6,31 @@ use metaflow_actors::store::{
     Error, Store,
     regions::{Condition, Role, ServerStatus, Shard},
 };
+use metaflow_api::losses::LossKind;
 use metaflow_api::stores::{
     AddStore, DrainStore, ReplaceStore, StoreRepair, StoreRole, StoreServer, StoreState,
 };
 
-use crate::cluster::membership::View;
+use crate::clock;
+use crate::cluster::{fleet::Fleet, losses, membership::View};
 use crate::config::any_remote;
+
+/// Inserts fail at half of this.
+const FULL_BYTES: u64 = 32 << 20;
+/// A disk is filling below this share of its size, which is more than partitions are dropped for.
+const FILLING_DIVISOR: u64 = 7;
+const FILLING_BYTES_MAX: u64 = 200 << 30;
+
+/// Whether a server's disk has too little space for an insert.
+pub(crate) fn is_full(server: &StoreServer) -> bool {
+    server.disk_free_bytes.is_some_and(|free| free < FULL_BYTES)
+}
+
+/// Whether a server's disk will soon need more space.
+pub(crate) fn is_filling(server: &StoreServer) -> bool {
+    let disk = server.disk_free_bytes.zip(server.disk_total_bytes);
+    is_full(server) || disk.is_some_and(|(free, total)| free < FILLING_BYTES_MAX.min(total / FILLING_DIVISOR))
+}
 
 /// All servers, with their disks.
 pub(crate) async fn list(store: &Store) -> Vec<StoreServer> {
@@ -19,7 +38,12 @@ pub(crate) async fn list(store: &Store) -> Vec<StoreServer> {
         let is_reachable = !matches!(status.condition, Condition::Unreachable(_));
         let disk = if is_reachable { store.disk(&status.url).await } else { None };
         let (disk_free_bytes, disk_total_bytes) = disk.unzip();
-        StoreServer { disk_free_bytes, disk_total_bytes, ..report(status) }
+        let server = StoreServer { disk_free_bytes, disk_total_bytes, ..report(status) };
+        if is_full(&server) {
+            StoreServer { problem: Some("its disk is full".to_owned()), ..server }
+        } else {
+            server
+        }
     });
     join_all(servers).await
 }
@@ -79,6 +103,7 @@ pub(crate) async fn replace(store: &Store, ReplaceStore { old, new }: ReplaceSto
 
 pub(crate) async fn drain(
     store: &Store,
+    fleet: &Fleet,
     view: &View,
     DrainStore { target, force }: DrainStore,
 ) -> Result<String, Error> {
@@ -116,14 +141,41 @@ pub(crate) async fn drain(
                 shard.region
             ))
         })?;
+    let lost = report_removed_rows(store, fleet, &servers).await?;
     for server in &servers {
         store.set_role(&server.url, Role::Removed).await?;
     }
     let names = if keeps_names { "" } else { "; no complete server of it responded, so names may be lost" };
-    Ok(format!(
-        "shard {shard} is removed, and its rows are no longer read; rollups still count them, so results \
-         from raw rows can be lower{names}"
-    ))
+    Ok(format!("shard {shard} is removed, and its rows are no longer read{lost}{names}"))
+}
+
+/// Records the loss of the rows that a shard still has, and returns a note on that.
+async fn report_removed_rows(
+    store: &Store,
+    fleet: &Fleet,
+    servers: &[ServerStatus],
+) -> Result<String, Error> {
+    let (ServerStatus { shard, url, .. }, all) = (&servers[0], 0..clock::seconds() + 1);
+    // A region's first shard takes the rollups along.
+    let (kind, seconds) = if shard.is_first() {
+        (LossKind::Store, all)
+    } else {
+        match store.stored_seconds(shard).await {
+            Err(Error::Unfinished(_)) => (LossKind::Shard, all),
+            seconds => (
+                LossKind::Shard,
+                seconds.map_err(|error| refusal(format!("failed to read shard {shard}: {error}")))?,
+            ),
+        }
+    };
+    if seconds.is_empty() {
+        return Ok(String::new());
+    }
+    let identity = format!("{url} {}", seconds.end);
+    let loss = losses::of_rows(kind, &identity, &format!("shard {shard} was removed"), seconds);
+    let note = format!("; queries that would have read them are partial (loss {})", loss.id);
+    fleet.report_loss(loss).await.map_err(|error| refusal(error.to_string()))?;
+    Ok(note)
 }
 
 async fn drain_server(store: &Store, server: ServerStatus, force: bool) -> Result<String, Error> {

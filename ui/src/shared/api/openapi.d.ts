@@ -2624,7 +2624,7 @@ export interface components {
          * @description What was lost.
          * @enum {string}
          */
-        LossKind: "store" | "wal";
+        LossKind: "store" | "shard" | "wal";
         /**
          * @description A group's matching rules. An agent must match one entry of every rule. A group without rules only has
          *     assigned agents.
@@ -5755,9 +5755,16 @@ export interface operations {
                 content: {
                     "application/json": {
                         description: string;
+                        /** Format: int32 */
+                        end?: number | null;
                         id: string;
                         is_acknowledged: boolean;
                         kind: components["schemas"]["LossKind"];
+                        /**
+                         * Format: int32
+                         * @description The range in which rows are missing, in Unix seconds. Queries that reach into it are partial.
+                         */
+                        start?: number | null;
                         /**
                          * Format: int32
                          * @description When it was noticed, in Unix seconds.

@@ -14,7 +14,7 @@ use metaflow_api::{OptStatus, endpoints as v1};
 use super::admin::{rejected, server_error};
 use crate::api::http::Services;
 use crate::api::http::api::{failure, json};
-use crate::cluster::stores::members;
+use crate::cluster::{fleet::Fleet, stores::members};
 
 pub(crate) fn routes() -> Router<Services> {
     Router::new()
@@ -35,10 +35,11 @@ async fn add(store: Store, request: Result<Json<AddStore>, JsonRejection>) -> Re
 async fn drain(
     State(services): State<Services>,
     store: Store,
+    fleet: Fleet,
     request: Result<Json<DrainStore>, JsonRejection>,
 ) -> Result<Response, Response> {
     let (Json(request), view) = (request.map_err(rejected)?, services.cluster.view());
-    Ok(respond(members::drain(&store, &view, request).await))
+    Ok(respond(members::drain(&store, &fleet, &view, request).await))
 }
 
 async fn replace(

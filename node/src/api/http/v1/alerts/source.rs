@@ -138,5 +138,8 @@ fn text(cell: Value) -> String {
 fn caveats(services: &Services, missing: &MissingShards, freshness: Freshness) -> Caveats {
     let topology = services.inspector.components.get().map(|it| it.store.topology()).unwrap_or_default();
     let gaps = alerts::gaps(&services.cluster.view(), &topology, missing, &freshness);
-    Caveats { gaps, warnings: freshness.warnings, late: freshness.late }
+    let Freshness { mut warnings, late, retained, .. } = freshness;
+    // Not a gap: it would keep the alerts of a long window from resolving for as long as that reaches back.
+    warnings.extend(services.inspector.components.get().and_then(|it| it.fleet.lost_rows(&retained)));
+    Caveats { gaps, warnings, late }
 }

@@ -1,0 +1,72 @@
+//! Repeats deletions on a server that has gone back to a time before them.
+//!
+//! Each server records the statements of a deletion once it has run them. Nothing is copied between two
+//! servers until both have the same records, so deleted rows never spread.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use metaflow_schema::ddl::{DELETED_KEYS, SERVER_RECORDS};
+
+use crate::store::{Error, Store, number, row, topology::record};
+
+/// A mutation rewrites every part that has one of the rows.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// A day less than [`DELETED_KEYS`] keeps its rows.
+const KEYS_SECONDS: u32 = 6 * 86_400;
+
+impl Store {
+    /// Records that this server has run the statements of a deletion, which must be idempotent and may
+    /// depend only on its keys.
+    pub(in crate::store) async fn record_deletion(
+        &self,
+        id: u64,
+        statements: &[String],
+    ) -> Result<(), Error> {
+        // It belongs to no run. With it, every node that probes the server finds a disk from before.
+        let checkpoint = record("checkpoint", "0", &(), None);
+        self.write_records(&[record("deletion", &id.to_string(), &statements, None), checkpoint]).await
+    }
+
+    /// Gives each of two servers of this node's shard the deletions that only the other has had.
+    pub(super) async fn exchange_deletions(&self, one: &String, other: &String) -> Result<(), Error> {
+        let (of_one, of_other) = (self.at(one).deletions().await?, self.at(other).deletions().await?);
+        for (url, from, missed) in [(one, other, &of_other - &of_one), (other, one, &of_one - &of_other)] {
+            for id in missed {
+                self.repeat_deletion(url, from, id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn deletions(&self) -> Result<BTreeSet<u64>, Error> {
+        let sql = format!("SELECT key FROM {SERVER_RECORDS} WHERE kind = 'deletion'");
+        self.rows(&sql).await?.concat().iter().map(|id| number(id)).collect()
+    }
+
+    async fn repeat_deletion(&self, url: &String, from: &String, id: u64) -> Result<(), Error> {
+        let sql = format!(
+            "SELECT value, version, version > (toUInt64(now()) - {KEYS_SECONDS}) * 1000 FROM {SERVER_RECORDS} \
+             WHERE kind = 'deletion' AND key = '{id}'"
+        );
+        let [value, version, has_keys] = row(self.at(from).rows(&sql).await?.pop().unwrap_or_default())?;
+        let statements: Vec<String> = serde_json::from_str(&value)
+            .map_err(|error| Error::Unknown(format!("a server has an invalid deletion: {error}")))?;
+        let (topology, target) = (self.topology(), self.at(url));
+        let state = topology.servers.get(url).and_then(|server| server.state.as_ref());
+        if has_keys == "1" {
+            let keys = self.theirs(from, DELETED_KEYS);
+            let sql = format!("INSERT INTO {DELETED_KEYS} SELECT * FROM {keys} WHERE deletion = {id}");
+            target.insert_copy(&sql, &[]).await?;
+            for sql in &statements {
+                target.execute_within(sql, &[("mutations_sync", "1".to_owned())], STATEMENT_TIMEOUT).await?;
+            }
+        } else if state.is_some_and(|it| it.history.epoch > 0) {
+            // In its first epoch, it is new and has never had the rows.
+            return Err(Error::Setup(format!(
+                "{url} has rows that were deleted too long ago to be found again: empty its directory"
+            )));
+        }
+        let version = Some(number(&version)?);
+        target.write_records(&[record("deletion", &id.to_string(), &statements, version)]).await
+    }
+}
