@@ -190,16 +190,26 @@ impl Handle {
 
     /// Submits a batch. Waits only if the table's queue is full.
     pub async fn write(&self, labeled: Labeled) -> Result<(), Labeled> {
-        let labeled = Labeled { rows: sinks::distribute(&self.routes, labeled.rows), ..labeled };
+        let (rows, queued) = sinks::distribute(&self.routes, labeled.rows);
+        let labeled = Labeled { rows, ..labeled };
         let table = labeled.rows.table();
         let queue = TABLES
             .iter()
             .position(|known| std::ptr::eq(*known, table))
             .and_then(|index| self.tables.get(index));
-        match queue {
-            Some(queue) => queue.send(labeled).await.map_err(|error| error.0),
-            None => Err(labeled),
+        let Some(queue) = queue else { return Err(labeled) };
+        if queued.is_empty() {
+            return queue.send(labeled).await.map_err(|error| error.0);
         }
+        // Batches wait for the sinks together, so that they share a sync. Their permits bound these tasks.
+        let queue = queue.clone();
+        tokio::spawn(async move {
+            // Either step fails only during a shutdown, and the batch is still in the WAL.
+            if futures::future::join_all(queued).await.into_iter().all(|is_queued| is_queued) {
+                queue.send(labeled).await.ok();
+            }
+        });
+        Ok(())
     }
 
     /// A handle that sends the batches for all tables to one queue.

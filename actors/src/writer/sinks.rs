@@ -1,10 +1,12 @@
 //! Decides where a batch goes: to ClickHouse, to other sinks, or to both.
 //!
-//! Only ClickHouse applies backpressure and takes part in acknowledgments. Tables that belong to no
-//! [`Signal`] always go there, including `series`, which other sinks need to label samples.
+//! A batch goes to ClickHouse once the other sinks have queued it durably, so it is never committed before.
+//! Tables that belong to no [`Signal`] always go there, including `series`, which other sinks need to label
+//! samples.
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use metaflow_schema::{
     Rows, Table,
     enums::SignalSource,
@@ -23,11 +25,14 @@ pub enum Signal {
     Requests,
 }
 
+/// Completes when a sink has made rows durable, or has counted them as dropped. `false` if it has stopped.
+pub type Queued = BoxFuture<'static, bool>;
+
 /// A destination other than ClickHouse.
 pub trait Sink: std::fmt::Debug + Send + Sync {
-    /// Queues a copy of the rows, or counts them as dropped. Must not block. A batch that is resent or
-    /// replayed is offered again.
-    fn offer(&self, signal: Signal, rows: &Rows);
+    /// Queues a copy of the rows. Must not block, or wait for a back end. A batch that is resent or replayed
+    /// is offered again.
+    fn offer(&self, signal: Signal, rows: &Rows) -> Queued;
 }
 
 /// The destinations of one signal.
@@ -52,13 +57,14 @@ impl Signal {
     }
 }
 
-/// Offers rows to their sinks, and returns those for ClickHouse.
-pub(super) fn distribute(routes: &[Route], rows: Rows) -> Rows {
+/// Offers rows to their sinks. Returns those for ClickHouse, and what must complete before they go there.
+pub(super) fn distribute(routes: &[Route], rows: Rows) -> (Rows, Vec<Queued>) {
     let signal = if routes.is_empty() { None } else { Signal::of(&rows) };
-    let Some(route) = routes.iter().find(|route| Some(route.signal) == signal) else { return rows };
+    let Some(route) = routes.iter().find(|route| Some(route.signal) == signal) else { return (rows, vec![]) };
     // Derived rows are stored if their spans are, but only the spans are exported.
-    if route.signal != Signal::Spans || std::ptr::eq(rows.table(), &SPANS) {
-        route.sinks.iter().for_each(|sink| sink.offer(route.signal, &rows));
-    }
-    if route.is_stored { rows } else { rows.select(&[]) }
+    let is_exported =
+        !rows.is_empty() && (route.signal != Signal::Spans || std::ptr::eq(rows.table(), &SPANS));
+    let queued =
+        route.sinks.iter().filter(|_| is_exported).map(|sink| sink.offer(route.signal, &rows)).collect();
+    (if route.is_stored { rows } else { rows.select(&[]) }, queued)
 }

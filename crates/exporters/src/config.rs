@@ -35,7 +35,7 @@ pub struct Exporter {
     pub token_file: Option<PathBuf>,
     /// The user for basic authentication.
     pub user: Option<String>,
-    /// Memory for rows that wait to be sent.
+    /// Disk space for rows that wait to be sent.
     #[serde(default = "default_queue_size")]
     pub queue_size: Size,
 }
@@ -67,7 +67,7 @@ pub enum ExportProtocol {
 }
 
 fn default_queue_size() -> Size {
-    Size(64 * MIB)
+    Size(1_024 * MIB)
 }
 
 impl Default for Sinks {

@@ -1,13 +1,40 @@
-//! Encodes samples for Prometheus remote write 1.0, which every receiver accepts.
+//! Encodes samples for Prometheus remote write 1.0, which every receiver accepts, and converts
+//! requests to 2.0.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use metaflow_actors::store::StoredSeries;
 use metaflow_schema::native_histogram::NativeHistogram;
+use prost::{Message as _, encoding::encode_varint};
 
 use crate::{protobuf::Message, resolve::EncodedSeries, tags::Tag};
 
 const GAUGE_HINT: i64 = 3;
+
+#[derive(prost::Message)]
+struct WriteRequest {
+    #[prost(message, repeated, tag = "1")]
+    series: Vec<TimeSeries>,
+}
+
+/// Samples and histograms stay encoded, because both versions have the same.
+#[derive(prost::Message)]
+struct TimeSeries {
+    #[prost(message, repeated, tag = "1")]
+    labels: Vec<Label>,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    samples: Vec<Vec<u8>>,
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    histograms: Vec<Vec<u8>>,
+}
+
+#[derive(prost::Message)]
+struct Label {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    value: String,
+}
 
 /// The labels of a series in the required order. Its own take precedence over tags.
 pub(super) fn series(series: &StoredSeries, tags: &[Tag<'_>]) -> EncodedSeries {
@@ -64,4 +91,29 @@ pub(super) fn histogram(request: &mut Message, series: &EncodedSeries, time_ms: 
         out.extend(&series.labels);
         out.bytes(4, histogram.0);
     });
+}
+
+/// The same request in version 2.0, where labels refer to a table of strings that starts with the empty one.
+pub(super) fn to_version_2(request: &Message) -> Message {
+    let WriteRequest { series } = WriteRequest::decode(request.0.as_slice()).expect("this module encoded it");
+    let (mut out, mut entries) = (Message::build(|out| out.bytes(4, "")), Message::default());
+    let mut symbols = HashMap::from([("", 0_u64)]);
+    for TimeSeries { labels, samples, histograms } in &series {
+        let mut references = Vec::new();
+        for text in labels.iter().flat_map(|label| [label.name.as_str(), label.value.as_str()]) {
+            let next = symbols.len() as u64;
+            let symbol = symbols.entry(text).or_insert_with(|| {
+                out.bytes(4, text);
+                next
+            });
+            encode_varint(*symbol, &mut references);
+        }
+        entries.nested(5, |entry| {
+            entry.bytes(1, references);
+            samples.iter().for_each(|sample| entry.bytes(2, sample));
+            histograms.iter().for_each(|histogram| entry.bytes(3, histogram));
+        });
+    }
+    out.extend(&entries);
+    out
 }

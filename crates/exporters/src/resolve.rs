@@ -51,8 +51,6 @@ pub(super) type EncodeSeries = fn(&StoredSeries, &[Tag<'_>]) -> EncodedSeries;
 #[derive(Debug)]
 pub(super) struct CachedSeries {
     pub(super) encoded: EncodedSeries,
-    /// The time of the latest sample that was sent.
-    pub(super) sent_ms: i64,
     fetched: Instant,
 }
 
@@ -135,8 +133,7 @@ impl Resolver {
         let before = self.series.remove(&id);
         self.series_bytes += bytes(&encoded);
         self.series_bytes -= before.as_ref().map_or(0, |it| bytes(&it.encoded));
-        let sent_ms = before.map_or(0, |it| it.sent_ms);
-        self.series.insert(id, CachedSeries { encoded, sent_ms, fetched: Instant::now() });
+        self.series.insert(id, CachedSeries { encoded, fetched: Instant::now() });
     }
 
     /// Runs a lookup for all IDs, in as many statements and attempts as it takes.

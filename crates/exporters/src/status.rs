@@ -1,8 +1,10 @@
 //! An exporter's counters and current problems, for `/metrics` and `doctor`.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{
+    Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
-use metaflow_actors::runtime::memory::Budget;
 use metaflow_schema::texts::shortened;
 
 use crate::clock;
@@ -20,17 +22,20 @@ pub enum Loss {
     Rejected,
     /// They are samples whose series was not found.
     UnknownSeries,
-    /// They are native histograms that OTLP cannot represent.
+    /// The protocol cannot represent them, like some native histograms in OTLP.
     Unsupported,
+    /// Their file in the queue could not be read.
+    Damaged,
 }
 
 /// The name of each [`Loss`] in metrics.
-pub const LOSS_NAMES: [&str; 4] = ["queue_full", "rejected", "unknown_series", "unsupported"];
+pub const LOSS_NAMES: [&str; 5] = ["queue_full", "rejected", "unknown_series", "unsupported", "damaged"];
 
 #[derive(Debug)]
 pub struct Status {
     pub name: String,
-    pub(super) queue: Budget,
+    /// The disk space of the queue.
+    pub(super) queued_bytes: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -49,16 +54,16 @@ pub struct State {
 }
 
 impl Status {
-    pub(super) fn new(name: String, queue: Budget) -> Self {
-        Self { name, queue, state: Mutex::default() }
+    pub(super) fn new(name: String) -> Self {
+        Self { name, queued_bytes: AtomicU64::new(0), state: Mutex::default() }
     }
 
     pub fn state(&self) -> State {
         self.lock().clone()
     }
 
-    pub fn queued_bytes(&self) -> usize {
-        self.queue.capacity() - self.queue.available()
+    pub fn queued_bytes(&self) -> u64 {
+        self.queued_bytes.load(Relaxed)
     }
 
     /// Records that an attempt needs no retry, and the rows that it delivered.

@@ -10,71 +10,78 @@ use metaflow_otlp::{
 use metaflow_schema::native_histogram::NativeHistogram;
 use metaflow_schema::{ColumnData, Rows, tables::telemetry::HISTOGRAM_MARKER_BITS};
 use prost::Message as _;
-use tokio::{sync::mpsc, time::Instant};
+use tokio::time::Instant;
 
-use crate::clock;
 use crate::config::ExportProtocol;
 use crate::{
-    Loss, Queued, Status,
-    client::Client,
+    Loss, Status,
+    client::{Client, REQUEST_BYTES},
     otlp::{self, Row},
     protobuf::Message,
+    queue::Outlet,
     remote_write,
     resolve::{EncodeSeries, Resolver},
+    samples::{Sample, SampleSender},
     spans, tags,
 };
 
 /// How long a batch waits for others. The labeler reorders batches within much less.
 const LINGER: Duration = Duration::from_secs(1);
-/// No further batch joins a group with this many rows.
-const GROUP_ROWS: usize = 50_000;
+/// No further segment joins a round with this many rows, or this much memory.
+const ROUND_ROWS: usize = 50_000;
+const ROUND_BYTES: usize = 16 << 20;
 /// Series that are resolved at a time, which bounds the memory for their labels.
 const SERIES_MAX: usize = 4_000;
-/// A request is sent when it has this size before compression. Back ends commonly accept 4 MiB.
-const REQUEST_BYTES: usize = 1 << 20;
-/// Prometheus refuses samples that are an hour older than its newest.
-const SAMPLE_AGE_MS_MAX: i64 = 30 * 60_000;
 
 pub(super) struct Worker {
-    pub(super) protocol: ExportProtocol,
     pub(super) client: Client,
     pub(super) resolver: Resolver,
+    pub(super) samples: SampleSender,
     pub(super) status: Arc<Status>,
 }
 
+/// A sample whose series is not resolved yet.
 #[derive(Clone, Copy)]
-struct Sample<'a> {
+struct Point<'a> {
     time_ms: i64,
     series_id: u64,
     value: f64,
-    /// If there is one, `value` is only a marker.
     histogram: Option<&'a NativeHistogram>,
 }
 
 impl Worker {
     /// Runs until the queue is closed and empty.
-    pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Queued>) {
-        while let Some(first) = queue.recv().await {
+    pub(super) async fn run(mut self, mut queue: Outlet) {
+        while let Some(first) = queue.segments.recv().await {
             tokio::time::sleep_until(first.since + LINGER).await;
-            let (mut rows, mut groups) = (first.rows.len(), vec![first]);
-            while rows < GROUP_ROWS
-                && let Ok(next) = queue.try_recv()
-            {
-                rows += next.rows.len();
-                let Some(group) = groups.iter_mut().find(|group| group.signal == next.signal) else {
-                    groups.push(next);
-                    continue;
-                };
-                group.rows.append(next.rows).expect("a signal has one table");
-                group.permit.merge(next.permit);
-                group.since = next.since;
-            }
-            for Queued { signal, rows, since, permit: _permit } in groups {
-                match signal {
-                    Signal::Metrics => self.export_samples(&rows, since).await,
-                    Signal::Logs | Signal::Spans | Signal::Requests => self.export_rows(signal, &rows).await,
+            let (mut since, mut next) = (first.since, Some(first));
+            let (mut segments, mut groups) = (Vec::new(), Vec::<(Signal, Rows)>::new());
+            while let Some(segment) = next.take() {
+                for (signal, rows) in queue.read(&segment).await {
+                    match groups.iter_mut().find(|(known, _)| *known == signal) {
+                        Some((_, group)) => group.append(rows).expect("a signal has one table"),
+                        None => groups.push((signal, rows)),
+                    }
+                }
+                since = segment.since;
+                segments.push(segment);
+                let total =
+                    |size: fn(&Rows) -> usize| groups.iter().map(|(_, rows)| size(rows)).sum::<usize>();
+                if total(Rows::len) < ROUND_ROWS && total(Rows::bytes) < ROUND_BYTES {
+                    next = queue.segments.try_recv().ok();
                 }
             }
+            for (signal, rows) in groups {
+                match (signal, self.client.protocol()) {
+                    (Signal::Metrics, _) => self.export_samples(&rows, since).await,
+                    (_, ExportProtocol::Otlp) => self.export_rows(signal, &rows).await,
+                    // They were queued before the exporter's protocol was changed.
+                    (_, ExportProtocol::RemoteWrite) => {
+                        self.status.lose(Loss::Unsupported, rows.len(), "remote write carries only metrics");
+                    }
+                }
+            }
+            segments.iter().for_each(|segment| queue.remove(segment));
         }
     }
 
@@ -89,19 +96,21 @@ impl Worker {
         let histograms: HashMap<_, _> = (0..rows.len())
             .filter(is_histogram)
             .filter_map(parse)
-            .filter(|(_, it)| self.protocol == ExportProtocol::RemoteWrite || otlp::is_exponential(it))
+            .filter(|(_, it)| {
+                self.client.protocol() == ExportProtocol::RemoteWrite || otlp::is_exponential(it)
+            })
             .collect();
         let sample = |at: usize| {
             let histogram = histograms.get(&at);
-            let sample = Sample { time_ms: times[at], series_id: ids[at], value: values[at], histogram };
+            let sample = Point { time_ms: times[at], series_id: ids[at], value: values[at], histogram };
             (histogram.is_some() || !is_histogram(&at)).then_some(sample)
         };
-        let mut samples: Vec<Sample<'_>> = (0..rows.len()).filter_map(sample).collect();
+        let mut samples: Vec<Point<'_>> = (0..rows.len()).filter_map(sample).collect();
         let cause =
             "OTLP has no native histograms that are gauges, or have custom bounds or fractional counts";
         self.status.lose(Loss::Unsupported, rows.len() - samples.len(), cause);
         samples.sort_by_key(|sample| (sample.series_id, sample.time_ms));
-        let by_series: Vec<&[Sample<'_>]> =
+        let by_series: Vec<&[Point<'_>]> =
             samples.chunk_by(|one, other| one.series_id == other.series_id).collect();
         for some in by_series.chunks(SERIES_MAX) {
             self.export_series(some, since).await;
@@ -109,64 +118,23 @@ impl Worker {
     }
 
     /// Exports the samples of some series, each in the order of their times.
-    async fn export_series(&mut self, by_series: &[&[Sample<'_>]], since: Instant) {
-        let (ids, samples): (Vec<u64>, _) =
+    async fn export_series(&mut self, by_series: &[&[Point<'_>]], since: Instant) {
+        let (ids, samples): (Vec<u64>, Vec<Point<'_>>) =
             (by_series.iter().map(|it| it[0].series_id).collect(), by_series.concat());
         let first = samples.iter().filter_map(|it| u32::try_from(it.time_ms / 1_000).ok()).min().unwrap_or(0);
-        let encode: EncodeSeries = match self.protocol {
+        let encode: EncodeSeries = match self.client.protocol() {
             ExportProtocol::Otlp => otlp::series,
             ExportProtocol::RemoteWrite => remote_write::series,
         };
         self.resolver.load_series(&ids, first, since, encode).await;
 
-        // Prometheus refuses a whole request for one sample that is out of order, so those travel apart.
-        let oldest_ms = i64::from(clock::seconds()) * 1_000 - SAMPLE_AGE_MS_MAX;
-        let (mut late, mut in_order) = (vec![], vec![]);
-        for &sample in &samples {
-            let Some(series) = self.resolver.series.get_mut(&sample.series_id) else { continue };
-            let is_late = sample.time_ms <= series.sent_ms.max(oldest_ms);
-            series.sent_ms = series.sent_ms.max(sample.time_ms);
-            if is_late { &mut late } else { &mut in_order }.push(sample);
-        }
-        let unknown = samples.len() - late.len() - in_order.len();
-        self.status.lose(
-            Loss::UnknownSeries,
-            unknown,
-            "a series is not in ClickHouse, or has over 32 KiB of labels",
-        );
-        let (old, resent): (Vec<_>, Vec<_>) = late.into_iter().partition(|it| it.time_ms <= oldest_ms);
-        for samples in [old, in_order, resent] {
-            self.send_samples(&samples).await;
-        }
-    }
-
-    async fn send_samples(&self, samples: &[Sample<'_>]) {
-        let (mut plain, mut by_resource, mut count) = (Message::default(), otlp::Request::default(), 0);
-        for (at, &Sample { time_ms, series_id, value, histogram }) in samples.iter().enumerate() {
-            let series = &self.resolver.series[&series_id].encoded;
-            match (self.protocol, histogram) {
-                (ExportProtocol::Otlp, None) => {
-                    by_resource.add(&series.resource, &otlp::sample(series, time_ms, value));
-                }
-                (ExportProtocol::Otlp, Some(it)) => {
-                    by_resource.add(&series.resource, &otlp::histogram(series, time_ms, it));
-                }
-                (ExportProtocol::RemoteWrite, None) => {
-                    remote_write::sample(&mut plain, series, time_ms, value)
-                }
-                (ExportProtocol::RemoteWrite, Some(it)) => {
-                    remote_write::histogram(&mut plain, series, time_ms, it)
-                }
-            }
-            count += 1;
-            if plain.0.len() + by_resource.bytes >= REQUEST_BYTES || at + 1 == samples.len() {
-                // One of the two is empty.
-                plain.extend(&std::mem::take(&mut by_resource).finish());
-                self.client
-                    .send(Signal::Metrics, &std::mem::take(&mut plain), std::mem::take(&mut count))
-                    .await;
-            }
-        }
+        let resolve = |&Point { time_ms, series_id, value, histogram }| {
+            Some(Sample { series: &self.resolver.series.get(&series_id)?.encoded, time_ms, value, histogram })
+        };
+        let known: Vec<_> = samples.iter().filter_map(resolve).collect();
+        let cause = "a series is not in ClickHouse, or has over 32 KiB of labels";
+        self.status.lose(Loss::UnknownSeries, samples.len() - known.len(), cause);
+        self.samples.send(&self.client, &known).await;
     }
 
     async fn export_rows(&mut self, signal: Signal, rows: &Rows) {
@@ -211,7 +179,8 @@ impl Worker {
                     Signal::Logs => std::mem::take(&mut logs).finish(),
                     _ => Message(std::mem::take(&mut traces).finish().encode_to_vec()),
                 };
-                self.client.send(signal, &request, std::mem::take(&mut count)).await;
+                let reply = self.client.send(signal, &request, count).await;
+                self.client.count(std::mem::take(&mut count), &reply);
             }
         }
     }

@@ -102,8 +102,7 @@ impl Pipeline {
         let ingester = new_ingester(config, disk.clone(), memory, to_labeler.clone(), &writer);
         let again = ingester.replay_callback();
         let flush_names = before_insert(dictionary.clone(), store.clone());
-        let (exporters, routes) =
-            Exporters::start(&config.exporters, &config.sinks, &store, &demand, &flush_names)?;
+        let (exporters, routes) = start_exporters(config, &store, &demand, &flush_names).await?;
         let resources = resources::copy_to_store(controller.resources().clone(), disk, store.clone())?;
         // Must run before any row is labeled.
         resources::refresh(&controller, false).await;
@@ -193,6 +192,15 @@ impl Pipeline {
         supervisor.stop().await;
         exporters.stop(timeout).await;
     }
+}
+
+async fn start_exporters(
+    config: &Config,
+    store: &Store,
+    demand: &Demand,
+    flush_names: &BeforeInsert,
+) -> anyhow::Result<(Exporters, Vec<writer::sinks::Route>)> {
+    Exporters::start(&config.exporters, &config.sinks, &config.data_dir, store, demand, flush_names).await
 }
 
 fn controller_config(is_shared: bool) -> controller::Config {

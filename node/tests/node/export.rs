@@ -4,12 +4,12 @@ mod slow;
 
 use std::time::Duration;
 
-use metaflow_testkit::{free_port, until};
+use metaflow_testkit::{Random, free_port, until};
 use serde_json::json;
 
 use crate::agents::now;
 use crate::receivers::{local_agent, remote_write};
-use crate::test_node::{Node, acks_until, configure, covers, requests};
+use crate::test_node::{Node, TEST_TIMEOUT, acks_until, configure, covers, requests};
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
@@ -67,7 +67,7 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
         prometheus = {{ protocol = "remote_write", url = "{url}/api/v1/write" }}
         dead = {{ protocol = "otlp", url = "http://127.0.0.1:{dead}", queue_size = "1MiB" }}"#
     );
-    let node = Node::start_with(dir.path(), &settings).await;
+    let mut node = Node::start_with(dir.path(), &settings).await;
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let (_agent, second) = (local_agent(&node, &host).await, now());
     let labels = [("__name__", "keys"), ("instance", "localhost:6379"), ("region", "carried")];
@@ -76,9 +76,12 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     send_rows(&node, second).await;
     send_histogram(&node, second).await;
 
-    // The back end starts late, and gets everything.
+    // The back end starts after a crash of the node, whose WAL has nothing to replay, and gets everything.
     wait_for_metric(&node, "metaflow_exporter_retries_total{exporter=\"prometheus\"}", |it| it > 0.0).await;
-    other.process.restart().await.unwrap();
+    node.process.wait_for_empty_wal(TEST_TIMEOUT).await.unwrap();
+    node.process.kill().await.unwrap();
+    let (restarted, started) = tokio::join!(node.process.restart(), other.process.restart());
+    restarted.and(started).unwrap();
     let sql = "SELECT label.host, label.process, label.host_name, label.job, label.region, Sum(value) \
                FROM samples WHERE metric = 'keys' GROUP BY 1, 2, 3, 4, 5 ORDER BY 1";
     let expected =
@@ -102,20 +105,30 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     // Spans have only the exporter as their sink.
     node.expect_rows("SELECT endpoint FROM l7_flow_log", json!([["/cart"]])).await;
     node.expect_rows("SELECT span_name FROM spans", json!([])).await;
+    overflow_the_dead_queue(&node, &other, second).await;
+    let settings = node.page("/v1/settings").await.body.to_string();
+    assert!(settings.contains(&format!(":{dead}/")) && !settings.contains("/api/v1/write"), "{settings}");
+}
 
+async fn overflow_the_dead_queue(node: &Node, other: &Node, second: u64) {
+    let mut random = Random::new(1);
+    // Words of three random letters compress to at least 44% of their size.
+    let mut letter = |at: usize| if at % 4 == 3 { ' ' } else { char::from(b'a' + random.below(26) as u8) };
     for round in 0..3 {
-        let values = vec![json!([format!("{second}00000000{round}"), "x".repeat(100_000)]); 7];
+        let line =
+            |_| json!([format!("{second}00000000{round}"), String::from_iter((0..140_000).map(&mut letter))]);
+        let values: Vec<_> = (0..7).map(line).collect();
         let push = json!({ "streams": [{ "stream": { "job": "bulk" }, "values": values }] });
         assert_eq!(node.push("/loki/api/v1/push", push).await.0, 204);
     }
-    for node in [&node, &other] {
+    for node in [node, other] {
         node.expect_rows("SELECT Count(row) FROM logs WHERE app_service = 'bulk'", json!([[21]])).await;
     }
     let dropped = "metaflow_exporter_dropped_rows_total{reason=\"queue_full\",exporter=\"dead\"}";
     let dropped = node.metric(dropped).await;
     assert!(
-        (11.0..21.0).contains(&dropped),
-        "1 MiB holds at most ten of the lines, but {dropped} were dropped"
+        (4.0..21.0).contains(&dropped),
+        "1 MiB holds at most 17 of the lines, but {dropped} were dropped"
     );
     let check = node.check("exporter").await;
     assert!(
@@ -123,6 +136,4 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
         "{check}"
     );
     assert!(check.contains("prometheus has sent 3 rows and dropped 0"), "{check}");
-    let settings = node.page("/v1/settings").await.body.to_string();
-    assert!(settings.contains(&format!(":{dead}/")) && !settings.contains("/api/v1/write"), "{settings}");
 }
