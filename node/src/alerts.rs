@@ -252,7 +252,7 @@ impl<S> Context<S> {
         let is_owner = snapshot.placement().is_none_or(|placement| {
             let primary = placement.servers(ANY_REGION, shard_of(hash)).primary();
             let view = self.inspector.cluster.view();
-            // Built-in rules need no store. If they moved as it returns, both owners would resolve its alerts.
+            // Built-in rules need no store. If they moved with it, two owners would resolve its alerts.
             let stays = group_id.starts_with(rules::BUILTIN) && group_id != detector::ID;
             primary.is_some_and(|primary| {
                 view.own == if stays { primary.get() } else { owner(&view, primary.get(), hash) }

@@ -32,7 +32,7 @@ use super::{
 
 /// A disk that has lost only what was written in this time may go unnoticed.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// A single node must cost little while it is idle. The first write to a table still gets a checkpoint at once.
+/// An idle single node must cost little. The first write to a table still gets a checkpoint at once.
 const EMBEDDED_PAUSE: Duration = Duration::from_secs(28);
 /// Within this time after a server's start, the nodes of its own shard have found its loss, or never will.
 const FOREIGN_UPTIME_SECONDS_MAX: u64 = 30;
@@ -109,7 +109,8 @@ impl Store {
         if topology.internal_replication || state.history.tables_id.is_empty() {
             return Ok(state);
         }
-        let (rollback, mut latest) = (seen.and_then(|seen| state.rollback(&seen)), state.checkpoint());
+        let (rollback, mut latest) =
+            (seen.as_ref().and_then(|seen| state.rollback(seen)), state.checkpoint());
         if topology.servers.get(url).is_some_and(|it| it.member.shard != topology.own) {
             if rollback.is_some() && state.uptime_seconds < FOREIGN_UPTIME_SECONDS_MAX {
                 return Err(Error::Unfinished("it has returned with an older disk".to_owned()));
@@ -136,7 +137,7 @@ impl Store {
                 state = self.request_state(url).await?;
             }
         }
-        self.shared.checkpoints.seen().insert(url.clone(), latest);
+        self.shared.checkpoints.seen().insert(url.clone(), latest.after(seen.as_ref()));
         Ok(state)
     }
 

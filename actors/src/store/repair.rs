@@ -295,6 +295,7 @@ impl Store {
         progress.lock().unwrap_or_else(PoisonError::into_inner).total = steps.len();
         for Step { source, extent, gaps } in steps {
             target.copy(&source, &extent).await?;
+            self.shared.checkpoints.note_write(extent.part);
             let (own, theirs): (Vec<_>, Vec<_>) = gaps.into_iter().partition(|gap| gap.debt.is_notice);
             target.close_gaps(&own).await?;
             self.at(&source).close_gaps(&theirs).await?;

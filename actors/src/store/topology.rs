@@ -85,6 +85,8 @@ pub(super) struct Link {
     latency: Duration,
     /// The configured URL that leads to it, if there is one.
     pub(super) endpoint: Option<String>,
+    /// The origin that it last reported, even if that was refused.
+    origin: Option<String>,
     /// Since when it has had no tables.
     pub(super) empty_since: Option<Instant>,
     /// The ID that it had when this process migrated its tables.
@@ -105,6 +107,7 @@ impl Default for Link {
             probed: None,
             latency: Duration::ZERO,
             endpoint: None,
+            origin: None,
             empty_since: None,
             migrated: None,
             avoided_until: None,
@@ -418,6 +421,7 @@ impl Topology {
             (server.link.avoided_until, server.link.misses) = (None, 0);
         }
         (server.link.probed, server.link.empty_since) = (Some(started), None);
+        server.link.origin = state.origin.as_ref().map(|origin| origin.id.clone());
         (server.link.error, server.link.latency) = (conflict, started.elapsed());
         if server.is_reachable() {
             let oldest = state.gaps.iter().filter(|it| !it.debt.is_notice).map(|it| it.oldest).min();
@@ -473,7 +477,9 @@ impl Topology {
         let origin =
             state.origin.as_ref().map(|it| it.id.as_str()).filter(|it| server.origin(url) != Some(it))?;
         let (name, _) = self.members_of(shard).find(|(name, other)| {
-            *name != url && other.origin(name).is_some_and(|theirs| theirs != origin)
+            // Both may have been replaced while this node was away.
+            let agrees = other.link.origin.as_deref() == Some(origin);
+            *name != url && !agrees && other.origin(name).is_some_and(|theirs| theirs != origin)
         })?;
         Some(format!("its data is unrelated to that of {name}: empty its directory, or remove it"))
     }

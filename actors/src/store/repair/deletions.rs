@@ -45,8 +45,8 @@ impl Store {
 
     async fn repeat_deletion(&self, url: &String, from: &String, id: u64) -> Result<(), Error> {
         let sql = format!(
-            "SELECT value, version, version > (toUInt64(now()) - {KEYS_SECONDS}) * 1000 FROM {SERVER_RECORDS} \
-             WHERE kind = 'deletion' AND key = '{id}'"
+            "SELECT value, version, version > (toUInt64(now()) - {KEYS_SECONDS}) * 1000 \
+             FROM {SERVER_RECORDS} WHERE kind = 'deletion' AND key = '{id}'"
         );
         let [value, version, has_keys] = row(self.at(from).rows(&sql).await?.pop().unwrap_or_default())?;
         let statements: Vec<String> = serde_json::from_str(&value)

@@ -12,6 +12,8 @@ use super::State;
 
 /// A server's start is computed from two numbers that are rounded down.
 const START_TOLERANCE_SECONDS: u64 = 1;
+/// Enough for a server that starts several times without its mount.
+const EARLIER_IDS_MAX: usize = 16;
 
 /// How far a server had got.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +23,8 @@ pub struct Checkpoint {
     /// When the server started, in Unix seconds.
     pub(in crate::store) run: u64,
     pub(in crate::store) time_ms: u64,
+    /// The tables that the server had before it was emptied, the latest first.
+    pub(in crate::store) earlier_ids: Vec<String>,
 }
 
 /// What a server has lost.
@@ -64,26 +68,49 @@ pub(in crate::store) struct History {
     pub(in crate::store) census_version: u64,
 }
 
+impl Checkpoint {
+    /// What to remember instead of `seen`.
+    #[must_use]
+    pub fn after(self, seen: Option<&Self>) -> Self {
+        let known = seen.into_iter().flat_map(|it| [&it.tables_id].into_iter().chain(&it.earlier_ids));
+        let earlier_ids = known.filter(|id| **id != self.tables_id).take(EARLIER_IDS_MAX).cloned().collect();
+        Self { earlier_ids, ..self }
+    }
+}
+
 impl State {
     /// The latest checkpoint.
     pub fn checkpoint(&self) -> Checkpoint {
         let History { tables_id, epoch, checkpoints, .. } = &self.history;
         let latest = checkpoints.iter().max_by_key(|(run, time_ms)| (**time_ms, Reverse(**run)));
         let (run, time_ms) = latest.map_or((0, 0), |(run, time_ms)| (*run, *time_ms));
-        Checkpoint { tables_id: tables_id.clone(), epoch: *epoch, run, time_ms }
+        Checkpoint { tables_id: tables_id.clone(), epoch: *epoch, run, time_ms, earlier_ids: vec![] }
     }
 
     /// The epoch that the server must begin and its loss, if it lacks a checkpoint that it had before this
     /// state was requested.
     pub fn rollback(&self, seen: &Checkpoint) -> Option<(u64, LostRange)> {
-        let History { tables_id, epoch, checkpoints, .. } = &self.history;
-        let reached = (*epoch, checkpoints.get(&seen.run).copied().unwrap_or(0));
-        if *tables_id != seen.tables_id || reached >= (seen.epoch, seen.time_ms) {
-            return None;
-        }
+        let History { tables_id, epoch, checkpoints, loss, .. } = &self.history;
+        let is_older = if *tables_id == seen.tables_id {
+            (*epoch, checkpoints.get(&seen.run).copied().unwrap_or(0)) < (seen.epoch, seen.time_ms)
+        } else {
+            let is_known = loss.as_ref().is_some_and(|it| u64::from(it.seconds.end) * 1_000 > seen.time_ms);
+            seen.earlier_ids.contains(tables_id) && !is_known
+        };
         let last_ms = checkpoints.values().copied().filter(|it| *it < seen.time_ms).max().unwrap_or(0);
         let seconds = seconds(last_ms / 1_000)..seconds(self.now.max(seen.time_ms / 1_000) + 1);
-        Some((seen.epoch + 1, LostRange { cause: "returned with an older disk".to_owned(), seconds }))
+        is_older.then(|| {
+            (seen.epoch.max(*epoch) + 1, self.lost("returned with an older disk".to_owned(), seconds))
+        })
+    }
+
+    /// A mirror that has not been seeded also still lacks what it lacked before.
+    fn lost(&self, cause: String, range: Range<u32>) -> LostRange {
+        if self.origin.is_some() || self.members.is_empty() {
+            return LostRange { cause, seconds: range };
+        }
+        let start = self.history.loss.as_ref().map_or(0, |it| it.seconds.start).min(range.start);
+        LostRange { cause, seconds: start..range.end.max(seconds(self.now + 1)) }
     }
 
     /// Identifies the server's current run.
@@ -119,10 +146,8 @@ impl State {
     ) -> Option<(u64, LostRange)> {
         let first = tables.values().map(|it| it.first).filter(|first| *first > 0).min();
         let names = Vec::from_iter(tables.keys().map(String::as_str)).join(", ");
-        let loss = LostRange {
-            cause: format!("has lost files of {names}"),
-            seconds: first.map_or(0..0, |first| first..seconds(self.now + 1)),
-        };
+        let range = first.map_or(0..0, |first| first..seconds(self.now + 1));
+        let loss = self.lost(format!("has lost files of {names}"), range);
         (!tables.is_empty()).then_some((self.history.epoch + 1, loss))
     }
 }
@@ -152,6 +177,9 @@ mod tests {
         assert_eq!(check(state("a", 0, &[(10, 80)])), Some((2, 80..1_001)));
         assert_eq!(check(state("a", 2, &[(10, 80)])), None, "another node has found it");
         assert_eq!(check(state("b", 0, &[])), None, "it was emptied");
+        let emptied = state("b", 0, &[(600, 700)]).checkpoint().after(Some(&seen));
+        let returned = state("a", 1, &[(100, 500)]).rollback(&emptied);
+        assert_eq!(returned.map(|(epoch, loss)| (epoch, loss.seconds)), Some((2, 500..1_001)));
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub struct Origin {
     pub(in crate::store) epoch: u64,
     /// What the first server had lost when the data got this ID.
     #[serde(default)]
-    pub(in crate::store) loss: Option<LostRange>,
+    pub loss: Option<LostRange>,
 }
 
 /// `server` lacks rows that `source` has.

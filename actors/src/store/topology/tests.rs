@@ -157,6 +157,11 @@ fn a_copied_or_unrelated_directory_is_not_used() {
         matches!(&topology.statuses()[0].condition, Condition::Unreachable(it) if it.contains("unrelated"))
     );
     assert_eq!(topology.origin, "eu");
+    // Unless both have been replaced.
+    for url in [B, A] {
+        topology.observe(url, state(url, &format!("new {url}"), "other", &[]), Instant::now());
+    }
+    check(&topology, &[A, US], &[]);
 }
 
 #[test]

@@ -24,7 +24,7 @@ const COLUMNS: [Column; 5] = [
 
 #[derive(Debug, Subcommand)]
 pub enum LossCommand {
-    /// List the time ranges that the store has lost and the nodes that lost their write-ahead log, oldest first.
+    /// List the time ranges that the store has lost and the lost write-ahead logs, oldest first.
     List {
         #[command(flatten)]
         view: View,

@@ -188,8 +188,8 @@ impl Range {
         self.lower.is_some_and(|start| dropped_until(table, start, clock, budget).is_some())
     }
 
-    /// Records that a table is read for `read`, which is a part of this range, and how much of that a full disk
-    /// has cost it. As for expired rows, a range without a start is about whatever is stored.
+    /// Records that a table is read for `read`, which is a part of this range, and how much of that a full
+    /// disk has cost it. As for expired rows, a range without a start is about whatever is stored.
     pub(super) fn record_drops(self, table: &Table, read: &Seconds, clock: &Clock, budget: &Budget) {
         let retained = Some(read.start.max(first_stored(table, clock))..read.end).filter(|it| !it.is_empty());
         if table.is_rollup() {
