@@ -7,6 +7,8 @@
 //! disks restored from old backups, lost responses to inserts, and clock jumps. [`check`] lists the
 //! invariants, which are checked during the run and at its end.
 //!
+//! Each seed also runs a shard of two [`mirrors`], which has faults and invariants of its own.
+//!
 //! Not simulated: gossip itself (its result is randomized), sockets, and the embedded engine.
 
 mod agent;
@@ -15,6 +17,7 @@ mod connections;
 mod dictionary_sync;
 mod faults;
 mod metadata;
+mod mirrors;
 mod node;
 mod node_steps;
 mod store;
@@ -35,6 +38,7 @@ use agent::Agent;
 use connections::Connection;
 use dictionary_sync::Net;
 use faults::Fault;
+use mirrors::Mirrors;
 use node::Machine;
 use store::{Call, Outbox, Store, lock};
 use trace::Trace;
@@ -56,6 +60,12 @@ pub enum Mutation {
     RowsBeforeTagValues,
     /// Cache invalidations are ignored.
     NoInvalidation,
+    /// Nothing records how far a mirror has got.
+    NoCheckpoints,
+    /// A mirror with an older disk keeps the rows that were deleted since.
+    NoRepeatedDeletions,
+    /// A write goes on without a slow mirror, even if no other is complete.
+    NoWaitForComplete,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -180,10 +190,11 @@ struct World {
 
 /// Runs one seed.
 pub fn run(seed: u64, options: Options) -> Result<Report, Failure> {
+    let mirrors_hash = run_mirrors(seed, options)?;
     let dir = tempfile::Builder::new().prefix("simulate").tempdir_in(tmpfs_dir());
     let dir = dir.expect("a temporary directory can be created");
     let mut world = World::new(seed, options, dir.path().to_owned());
-    let ended = world.run();
+    let ended = world.run().map(|report| Report { hash: report.hash ^ mirrors_hash, ..report });
     let (steps, net, outbox) =
         (world.trace.tail(), Arc::downgrade(&world.net), Arc::downgrade(&world.outbox));
     drop(world);
@@ -194,6 +205,13 @@ pub fn run(seed: u64, options: Options) -> Result<Report, Failure> {
         if left == 0 { Ok(report) } else { Err("the run ended, but its memory was leaked".to_owned()) }
     });
     ended.map_err(|what| Failure { seed, what, steps })
+}
+
+/// Runs only the mirrors of one seed, which is much faster. Returns the hash of their steps.
+pub fn run_mirrors(seed: u64, options: Options) -> Result<u64, Failure> {
+    let mut mirrors = Mirrors::new(seed, options);
+    let ended = mirrors.run().map(|()| mirrors.trace.hash());
+    ended.map_err(|what| Failure { seed, what, steps: mirrors.trace.tail() })
 }
 
 /// A directory on tmpfs if available, because syncs are fast there. Power loss is simulated anyway.

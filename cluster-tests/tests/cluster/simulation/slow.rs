@@ -21,4 +21,15 @@ fn every_mutation_is_detected() {
     check(Mutation::FirstIdStays, &["I2"]);
     check(Mutation::RowsBeforeTagValues, &["I3"]);
     check(Mutation::NoInvalidation, &["I12"]);
+    check(Mutation::NoCheckpoints, &["I20", "I21"]);
+    check(Mutation::NoRepeatedDeletions, &["I21"]);
+    check(Mutation::NoWaitForComplete, &["I22"]);
+}
+
+#[test]
+fn mirrors_keep_their_invariants_for_many_more_seeds() {
+    if let Some(failure) = (0..2_000).find_map(|seed| simulation::run_mirrors(seed, Options::default()).err())
+    {
+        panic!("{failure}\nrun it again: ./dev simulate --seed {} --trace", failure.seed);
+    }
 }
