@@ -1,11 +1,12 @@
 //! Runs random faults against a cluster, one seed at a time. Prints each schedule, its results, and the
 //! command that reproduces a failed run.
 //!
-//! Each seed runs twice: with synthetic agents, and with real agents and HTTP traffic. `--load` selects one.
-//! `--load mirrored` adds a third-party sender and mirrored shards, which saturate a machine with two cores.
+//! Each seed runs three times: with synthetic agents, with those on a pair of mirrors, and with real agents
+//! and HTTP traffic. `--load` selects one. `--load mirrored` has real traffic, a third-party sender and two
+//! mirrored shards, which saturate a machine with two cores.
 //!
-//! Usage: `chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes N] [--agents N] [--regions
-//! N] [--seconds N] [--longest N]`
+//! Usage: `chaos [--load synthetic|pair|http|mirrored] [--seeds N] [--seed S] [--nodes N] [--agents N]
+//! [--regions N] [--seconds N] [--longest N]`
 
 use std::process::ExitCode;
 
@@ -14,8 +15,8 @@ use metaflow_chaos::{
     run, traffic,
 };
 
-const USAGE: &str = "usage: chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes 2-9] \
- [--agents N] [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
+const USAGE: &str = "usage: chaos [--load synthetic|pair|http|mirrored] [--seeds N] [--seed S] \
+ [--nodes 2-9] [--agents N] [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
 
 struct Options {
     seeds: u64,
@@ -45,7 +46,7 @@ fn options(mut arguments: impl Iterator<Item = String>) -> Result<Options, Strin
     };
     while let Some(name) = arguments.next() {
         let value = arguments.next().ok_or_else(|| format!("{name} requires a value"))?;
-        if name == "--load" && ["synthetic", "http", "mirrored"].contains(&value.as_str()) {
+        if name == "--load" && ["synthetic", "pair", "http", "mirrored"].contains(&value.as_str()) {
             options.load = Some(value);
             continue;
         }
@@ -71,7 +72,13 @@ fn run_all(options: &Options) -> ExitCode {
     let Size { faults_ms, fault_ms_max, .. } = options.http;
     let faults_ms = if faults_ms == Size::TRAFFIC.faults_ms { Size::MIRRORED.faults_ms } else { faults_ms };
     let mirrored = Size { faults_ms, fault_ms_max, ..Size::MIRRORED };
-    let mut loads = vec![("synthetic", options.synthetic), ("http", options.http), ("mirrored", mirrored)];
+    let pair = Size { faults_ms: options.synthetic.faults_ms.max(Size::PAIR.faults_ms), ..Size::PAIR };
+    let mut loads = vec![
+        ("synthetic", options.synthetic),
+        ("pair", pair),
+        ("http", options.http),
+        ("mirrored", mirrored),
+    ];
     loads.retain(|(load, _)| options.load.as_deref().map_or(*load != "mirrored", |it| it == *load));
     for (seed, (load, size)) in seeds.flat_map(|seed| loads.iter().map(move |load| (seed, *load))) {
         let plan = plan(seed, size);

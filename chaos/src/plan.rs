@@ -14,7 +14,8 @@ pub struct Size {
     pub hosts: usize,
     /// One or two. Nodes and hosts are dealt out to them in turn.
     pub regions: usize,
-    /// Whether the first region has two shards of two servers; see [`Plan::servers_of`].
+    /// Whether the first region has two shards of two servers, or an only region has one; see
+    /// [`Plan::servers_of`].
     pub is_mirrored: bool,
     /// Time from the first fault to the end of the last.
     pub faults_ms: u64,
@@ -45,6 +46,8 @@ impl Size {
     };
     /// Two nodes for each of the first region's shards, and one for the other region.
     pub const MIRRORED: Self = Self { nodes: 5, is_mirrored: true, faults_ms: 240_000, ..Self::TRAFFIC };
+    /// One pair of mirrors under synthetic agents, which two cores can run.
+    pub const PAIR: Self = Self { nodes: 2, agents: 4, is_mirrored: true, faults_ms: 60_000, ..Self::SMALL };
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +78,8 @@ pub enum Fault {
     StoreIsolate { server: usize },
     /// A ClickHouse server is killed and restarted without its data, once the other of its shard is complete.
     StoreWipe { server: usize },
+    /// Likewise, but it returns with the disk that it had after its last [`Self::StoreKill`], if it had one.
+    StoreRevert { server: usize },
     /// The node is killed and restarted without its WAL and dictionary.
     Wipe { node: usize },
     /// ClickHouse executes the next inserts, but their responses are lost.
@@ -121,6 +126,7 @@ impl Fault {
             Self::StoreKill { .. } => "store killed",
             Self::StoreIsolate { .. } => "store isolated",
             Self::StoreWipe { .. } => "store wiped",
+            Self::StoreRevert { .. } => "store reverted",
             Self::Wipe { .. } => "wipe",
             Self::ResponsesLost { .. } => "responses lost",
             Self::DiskFull { .. } => "disk full",
@@ -158,7 +164,7 @@ impl Fault {
 
     /// The resource that the fault needs exclusively, since two concurrent faults on one process would undo
     /// each other.
-    fn exclusive_resource(&self, is_mirrored: bool) -> Option<ExclusiveResource> {
+    fn exclusive_resource(&self, Size { is_mirrored, regions, .. }: Size) -> Option<ExclusiveResource> {
         Some(match self {
             Self::Kill { .. } | Self::Stop { .. } | Self::Isolate { .. } | Self::Wipe { .. }
                 if is_mirrored =>
@@ -171,7 +177,10 @@ impl Fault {
             Self::StoreStop { server }
             | Self::StoreKill { server }
             | Self::StoreIsolate { server }
-            | Self::StoreWipe { server } => ExclusiveResource::Store(MIRRORED_SHARDS[*server]),
+            | Self::StoreWipe { server }
+            | Self::StoreRevert { server } => {
+                ExclusiveResource::Store(if regions == 1 { 0 } else { MIRRORED_SHARDS[*server] })
+            }
             Self::AgentRestart { host } | Self::AgentKill { host } => ExclusiveResource::Agent(*host),
             Self::WanCut { .. } => ExclusiveResource::WanCut,
             Self::WanDelay { .. } => ExclusiveResource::WanDelay,
@@ -234,11 +243,20 @@ impl Plan {
 
     /// The region of the node, or of the ClickHouse server, with this number.
     pub fn home_of(&self, number: usize) -> usize {
-        if self.is_mirrored { usize::from(number == 1) } else { self.region_of(number) }
+        if self.is_mirrored && !self.is_pair() { usize::from(number == 1) } else { self.region_of(number) }
+    }
+
+    /// Whether the whole store is one shard of two servers, with a node for each.
+    pub fn is_pair(&self) -> bool {
+        self.is_mirrored && self.regions == 1
     }
 
     pub fn servers(&self) -> usize {
-        if self.is_mirrored { MIRRORED_SHARDS.len() } else { self.regions }
+        match (self.is_mirrored, self.is_pair()) {
+            (_, true) => 2,
+            (true, _) => MIRRORED_SHARDS.len(),
+            _ => self.regions,
+        }
     }
 
     /// The number within its region of the shard that a node writes to, if that shard is mirrored.
@@ -248,7 +266,7 @@ impl Plan {
 
     /// The servers of a mirrored shard. The nodes with the same numbers write to it.
     pub fn servers_of(&self, shard: usize) -> [usize; 2] {
-        [[0, 2], [3, 4]][shard]
+        if self.is_pair() { [0, 1] } else { [[0, 2], [3, 4]][shard] }
     }
 }
 
@@ -272,19 +290,22 @@ pub fn plan(seed: u64, size: Size) -> Plan {
         if end_ms > faults_ms {
             return Plan { seed, nodes, agents, hosts, regions, is_mirrored, mutual_tls: false, steps };
         }
-        let fault = if hosts == 0 {
+        let fault = if hosts == 0 && is_mirrored {
+            random_pair_fault(&mut random)
+        } else if hosts == 0 {
             random_fault(&mut random, nodes)
         } else if is_mirrored {
             random_machine_fault(&mut random)
         } else {
             random_traffic_fault(&mut random, size)
         };
-        let need = fault.exclusive_resource(is_mirrored);
+        let need = fault.exclusive_resource(size);
         // Long enough for some repairs to end, and short enough to interrupt others.
-        let pause_ms = if is_mirrored { random.within(500..30_000) } else { 500 };
+        let pause_ms =
+            if is_mirrored { random.within(500..if hosts == 0 { 8_000 } else { 30_000 }) } else { 500 };
         let is_free = need.is_none()
             || steps.iter().all(|other| {
-                other.end_ms + pause_ms < start_ms || other.fault.exclusive_resource(is_mirrored) != need
+                other.end_ms + pause_ms < start_ms || other.fault.exclusive_resource(size) != need
             });
         if is_free {
             steps.push(Step { start_ms, end_ms, fault });
@@ -350,6 +371,18 @@ fn random_machine_fault(random: &mut Random) -> Fault {
     }
 }
 
+fn random_pair_fault(random: &mut Random) -> Fault {
+    let number = random.index(2);
+    match random.below(10) {
+        0..3 => Fault::StoreKill { server: number },
+        3..6 => Fault::StoreRevert { server: number },
+        6 => Fault::StoreWipe { server: number },
+        7 => Fault::StoreStop { server: number },
+        8 => Fault::StoreIsolate { server: number },
+        _ => Fault::Kill { node: number },
+    }
+}
+
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, nodes, agents, hosts, regions, is_mirrored: _, mutual_tls: _, steps } = self;
@@ -380,23 +413,22 @@ mod tests {
     fn every_fault_occurs_and_none_overlap_on_one_process() {
         let mut kinds = BTreeSet::new();
         for seed in 0..500 {
-            let size = [Size::SMALL, Size::TRAFFIC, Size::MIRRORED][seed as usize % 3];
+            let size = [Size::SMALL, Size::TRAFFIC, Size::MIRRORED, Size::PAIR][seed as usize % 4];
             let Plan { steps, .. } = plan(seed, size);
             for (index, step) in steps.iter().enumerate() {
                 kinds.insert(step.fault.kind());
                 assert!(step.start_ms < step.end_ms && step.end_ms <= size.faults_ms);
                 let clashes = |other: &&Step| {
-                    other.fault.exclusive_resource(size.is_mirrored)
-                        == step.fault.exclusive_resource(size.is_mirrored)
+                    other.fault.exclusive_resource(size) == step.fault.exclusive_resource(size)
                         && other.end_ms >= step.start_ms
                 };
                 let clash = steps[..index].iter().find(clashes);
                 assert!(
-                    clash.is_none() || step.fault.exclusive_resource(size.is_mirrored).is_none(),
+                    clash.is_none() || step.fault.exclusive_resource(size).is_none(),
                     "{step:?} and {clash:?}"
                 );
             }
         }
-        assert_eq!(kinds.len(), 23, "{kinds:?}");
+        assert_eq!(kinds.len(), 24, "{kinds:?}");
     }
 }

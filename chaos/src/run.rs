@@ -227,7 +227,7 @@ pub(crate) async fn apply_faults<T: Send + 'static>(
         }
         let done = if is_begin { cluster.begin(step).await } else { cluster.end(step).await };
         done.with_context(|| format!("{:?}, {}", plan.steps[step], if is_begin { "begin" } else { "end" }))?;
-        if plan.hosts > 0 {
+        if plan.hosts > 0 || plan.is_mirrored {
             // Checking a partition or stopping an agent takes a while, which must not shorten later faults.
             start += at.elapsed();
         }
@@ -240,9 +240,33 @@ async fn end(cluster: &TestCluster<'_>, agents: &Agents, report: &mut Report) ->
     report.batches = agents.iter().map(|agent| agent.batches).sum();
     (0..cluster.nodes.len()).try_for_each(|node| cluster.check_memory(node))?;
     let ledgers = Ledgers { agents: &agents, rows_per_batch: ROWS_PER_BATCH, departed: &report.departed };
+    if cluster.plan.is_pair() {
+        check_mirrors(cluster).await?;
+    }
     check_end(&cluster.nodes, &ledgers).await?;
     check_memory_released(&cluster.nodes[0], cluster.nodes.len()).await?;
     (0..cluster.nodes.len()).try_for_each(|node| cluster.check_memory(node))
+}
+
+/// Checks I19: both servers become complete and have the same batches, and nothing is reported as lost.
+async fn check_mirrors(cluster: &TestCluster<'_>) -> Result<()> {
+    const BATCHES: &str = "SELECT count(), sum(cityHash64(agent_id, batch_seq)) FROM flow_log.l7_flow_log";
+    wait_for("I19: both servers to be complete and equal", WAIT_TIMEOUT, async || {
+        for node in &cluster.nodes {
+            let servers = node.get("/v1/stores").await?;
+            ensure!(
+                servers.as_array().into_iter().flatten().all(|it| it["state"] == "complete"),
+                "{servers}"
+            );
+        }
+        let (one, other) = (cluster.stores[0].sql(BATCHES).await?, cluster.stores[1].sql(BATCHES).await?);
+        ensure!(one == other, "{one:?} differs from {other:?}");
+        Ok(())
+    })
+    .await?;
+    let losses = cluster.nodes[0].get("/v1/losses").await?;
+    ensure!(losses.as_array().is_some_and(Vec::is_empty), "I19: {losses}");
+    Ok(())
 }
 
 async fn start_agents(

@@ -136,7 +136,7 @@ pub struct TestCluster<'a> {
 impl<'a> TestCluster<'a> {
     /// Starts ClickHouse and the nodes, and waits until they are ready.
     pub async fn start(plan: &'a Plan, namespaces: &'a Namespaces, dir: &Path) -> Result<Self> {
-        let (stores, proxy) = if plan.regions == 1 {
+        let (stores, proxy) = if plan.servers() == 1 {
             let (store, proxy) = start_store(namespaces, dir).await?;
             (vec![store], Some(proxy))
         } else {
@@ -275,6 +275,10 @@ impl<'a> TestCluster<'a> {
                 self.stores[*server].kill().await?;
                 self.stores[*server].wipe()
             }
+            Fault::StoreRevert { server } => {
+                self.wait_for_mirror(*server).await?;
+                self.stores[*server].kill().await
+            }
             Fault::Wipe { node } => {
                 self.nodes[*node].kill().await?;
                 let data = self.dir.join(node_namespace(*node)).join("data");
@@ -316,7 +320,15 @@ impl<'a> TestCluster<'a> {
             }
             Fault::Stop { node } => self.nodes[*node].signal(Signal::CONT),
             Fault::StoreStop { server } => self.stores[*server].signal(Signal::CONT),
+            Fault::StoreKill { server } if self.plan.is_pair() => {
+                self.stores[*server].copy_disk()?;
+                self.stores[*server].spawn()
+            }
             Fault::StoreKill { server } | Fault::StoreWipe { server } => self.stores[*server].spawn(),
+            Fault::StoreRevert { server } => {
+                self.stores[*server].revert_disk()?;
+                self.stores[*server].spawn()
+            }
             Fault::AgentRestart { host } | Fault::AgentKill { host } => self.hosts.restart_agent(*host),
             Fault::WanDelay { .. } => self.set_wan_delay(WAN_DELAY_MS),
             Fault::WanCut { .. } => {

@@ -74,6 +74,26 @@ impl StoreServer {
         std::fs::rename(self.dir.join("data"), &old).context("failed to wipe the server")
     }
 
+    /// Keeps a copy of the data of a server that is not running.
+    pub fn copy_disk(&self) -> Result<()> {
+        let copy = self.dir.join("copy");
+        std::fs::remove_dir_all(&copy).ok();
+        let status =
+            std::process::Command::new("cp").arg("-a").arg(self.dir.join("data")).arg(copy).status()?;
+        ensure!(status.success(), "failed to copy the server's data");
+        Ok(())
+    }
+
+    /// Replaces the data of a server that is not running by its copy, if there is one.
+    pub fn revert_disk(&self) -> Result<()> {
+        let copy = self.dir.join("copy");
+        if copy.exists() {
+            self.wipe()?;
+            std::fs::rename(copy, self.dir.join("data")).context("failed to put the copy back")?;
+        }
+        Ok(())
+    }
+
     fn credentials(&self) -> (&'static str, &'static str) {
         if self.is_member { (MEMBER_USER, MEMBER_PASSWORD) } else { (USER, PASSWORD) }
     }
