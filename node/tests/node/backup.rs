@@ -92,6 +92,13 @@ async fn restored_node_has_old_rows_and_stores_new_and_resent_ones_once() {
     back_up(&node, "incremental").await;
     let (orphan, _) = back_up(&node, "incremental").await;
     std::fs::remove_dir_all(backups.path().join(first)).unwrap();
+    let (base, _) = back_up(&node, "full").await;
+    // Nor can a base in which one bit has changed.
+    let parts = backups.path().join(base).join("shard-0/rows/data/flow_log/l7_flow_log");
+    let file = std::fs::read_dir(parts).unwrap().next().unwrap().unwrap().path().join("data.bin");
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[100] ^= 1;
+    std::fs::write(file, bytes).unwrap();
     back_up(&node, "full").await;
 
     send(&node, "a", 2, 4, today, false).await;
@@ -120,6 +127,12 @@ async fn restored_node_has_old_rows_and_stores_new_and_resent_ones_once() {
     let node = Node::start_with(new.path(), &settings).await;
     check_requests(&node, &["a /cart 7"]).await;
     node.expect_rows("SELECT body FROM logs", json!([["hi"]])).await;
+    for (range, is_lost) in [("time > now() - 600", true), ("time < now() - 600", false)] {
+        let response = node.sql("", &format!("SELECT Count(row) FROM logs WHERE {range}")).await;
+        let is_partial =
+            response.body["partial"].to_string().contains("was restored from a backup: rows from");
+        assert_eq!(is_partial, is_lost, "{response:?}");
+    }
     assert!(succeeds(&node, &["tag", "list"]).await.contains("billing"));
     assert!(succeeds(&node, &["audit"]).await.contains("billing"));
     let c = send(&node, "c", 1, 6, today, false).await;

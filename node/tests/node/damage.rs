@@ -50,6 +50,33 @@ async fn emptied_parts_fail_the_doctor_until_they_are_deleted() {
 }
 
 #[tokio::test]
+async fn an_older_disk_and_a_deleted_table_directory_make_results_partial() {
+    const COUNT: &str = "SELECT Count(row) FROM l7_flow_log WHERE time > now() - 3600";
+    let dir = tempfile::tempdir().unwrap();
+    let (store, copy) = (dir.path().join("data/store"), dir.path().join("copy"));
+    let check = async |cause: &str, rows: u64, losses: usize| {
+        let node = Node::start(dir.path()).await;
+        let response = node.sql("", COUNT).await;
+        let partial = &response.body["partial"];
+        assert!(partial.to_string().contains(cause) && partial.is_object() == (losses > 0), "{response:?}");
+        assert_eq!(response.rows(), [[serde_json::json!(rows)]]);
+        assert_eq!(node.page("/v1/losses").await.body.as_array().unwrap().len(), losses);
+        node.terminate().await;
+    };
+    store_rows(dir.path()).await;
+    let copied = tokio::process::Command::new("cp").arg("-a").args([&store, &copy]).status().await;
+    assert!(copied.unwrap().success());
+    check("", 7, 0).await;
+
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(copy, &store).unwrap();
+    check("the store returned with an older disk: rows from", 7, 1).await;
+
+    fs::remove_dir_all(store.join("data/data/flow_log/l7_flow_log").canonicalize().unwrap()).unwrap();
+    check("the store has lost files of flow_log.l7_flow_log", 0, 2).await;
+}
+
+#[tokio::test]
 async fn tag_values_in_damaged_parts_are_written_again() {
     let dir = tempfile::tempdir().unwrap();
     store_rows(dir.path()).await;

@@ -161,7 +161,7 @@ async fn keep_connected(node: &Node, welcome: Welcome, containers: Vec<Container
     task
 }
 
-async fn apply_rules(node: &Node, dir: &TempDir, groups: &str) {
+pub(crate) async fn apply_rules(node: &Node, dir: &TempDir, groups: &str) {
     let file = dir.path().join("rules.yaml");
     fs::write(&file, format!("groups:\n{groups}")).unwrap();
     let (code, text) = node.ctl(&["alert", "rule", "apply", file.to_str().unwrap()]).await;
@@ -169,7 +169,7 @@ async fn apply_rules(node: &Node, dir: &TempDir, groups: &str) {
 }
 
 /// Waits until the rules with this name are as `is_expected` wants them.
-async fn expect_rules(node: &Node, name: &str, is_expected: impl Fn(&[&Value]) -> bool) {
+pub(crate) async fn expect_rules(node: &Node, name: &str, is_expected: impl Fn(&[&Value]) -> bool) {
     eventually(&format!("the state of {name}"), async || {
         let body = node.page("/v1/alerts").await.body;
         let rules: Vec<_> =

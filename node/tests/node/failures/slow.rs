@@ -55,6 +55,7 @@ async fn an_empty_store_gets_its_names_back_and_is_reported_until_acknowledged()
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 2))).await;
     let id = expect_loss(two, "fail", "the store was replaced").await;
     two.expect_rows(NAMES, json!([[3, "/cart", "machine-1-host"]])).await;
+    assert!(two.sql("", NAMES).await.body["partial"].to_string().contains("was replaced: rows before"));
     eventually("the series to be stored again", async || {
         two.deliver("/write", "heat,room=a degrees=2").await;
         let found = instant(one, "sum by (room) (heat_degrees)", now() + 1).await;

@@ -91,14 +91,20 @@ impl Shard {
 
     /// Checks that both nodes return everything once, with its name, and without a warning.
     async fn expect_everything(&self) {
+        self.expect_everything_but_a_loss(false).await;
+    }
+
+    /// The same, with a warning if the range has a loss.
+    async fn expect_everything_but_a_loss(&self, is_partial: bool) {
+        let rows = async |node: &Node, sql: &str| json!(query_until(node, sql, is_partial).await.rows());
         let endpoints = "SELECT endpoint, Count(row) FROM l7_flow_log WHERE time > now() - 3600 GROUP BY 1";
         let mut expected: Vec<_> = (1..=self.sent).map(|number| json!([format!("/{number}"), 1])).collect();
         expected.sort_by_key(|row| row[0].as_str().map(str::to_owned));
         let samples = "SELECT Sum(value) FROM samples WHERE metric = 'shop_sold' AND time > now() - 3600";
         for node in &self.nodes {
-            assert_eq!(complete(node, &format!("{endpoints} ORDER BY 1")).await, json!(expected));
-            assert_eq!(complete(node, LINES).await, json!([[self.sent]]));
-            assert_eq!(complete(node, samples).await, json!([[self.sent * (self.sent + 1) / 2]]));
+            assert_eq!(rows(node, &format!("{endpoints} ORDER BY 1")).await, json!(expected));
+            assert_eq!(rows(node, LINES).await, json!([[self.sent]]));
+            assert_eq!(rows(node, samples).await, json!([[self.sent * (self.sent + 1) / 2]]));
         }
     }
 

@@ -37,7 +37,73 @@ async fn a_server_that_is_behind_gives_partial_results_and_the_loss_of_the_other
     let check = shard.nodes[0].check("lost data").await;
     assert!(check.contains(&format!("{} was emptied", shard.url(1))), "{check}");
     shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
-    assert_eq!(complete(&shard.nodes[1], LINES).await, json!([[6]]));
+    let response = query_until(&shard.nodes[1], LINES, true).await;
+    assert!(response.description().contains("UTC are missing"), "{response:?}");
+    assert_eq!(response.rows(), [[json!(6)]]);
+    let earlier = "SELECT Count(row) FROM logs WHERE time > now() - 7200 AND time < now() - 3600";
+    assert_eq!(complete(&shard.nodes[1], earlier).await, json!([[0]]));
+}
+
+#[tokio::test]
+async fn a_server_with_an_older_disk_is_repaired_and_brings_no_deleted_rows_back() {
+    let mut shard = Shard::start(2).await;
+    shard.send().await;
+    shard.nodes[0].deliver("/write", "shop note=\"victim\"").await;
+    let (disk, copy) = (shard.files.directory("s0").join("store"), shard.files.0.path().join("copy"));
+    shard.servers[0].as_ref().unwrap().signal_engine(Signal::STOP).unwrap();
+    assert!(Command::new("cp").arg("-a").args([&disk, &copy]).status().await.unwrap().success());
+    shard.servers[0].as_ref().unwrap().signal_engine(Signal::CONT).unwrap();
+    shard.send().await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    let delete = ["delete", "logs", "--where", "body LIKE '%victim%'", "--since", "1h"];
+    until("the deletion", async || shard.nodes[0].ctl(&delete).await.0 == Some(0)).await;
+    shard.send().await;
+
+    // The nodes know how far it had got from their own disks.
+    shard.kill(0).await;
+    for node in &mut shard.nodes {
+        node.process.kill().await.unwrap();
+    }
+    std::fs::remove_dir_all(&disk).unwrap();
+    std::fs::rename(copy, disk).unwrap();
+    shard.restart(0).await;
+    shard.nodes[0].process.restart().await.unwrap();
+    let servers = shard.nodes[0].page("/v1/stores").await.body;
+    let reverted = servers.as_array().unwrap().iter().find(|it| it["url"] == shard.url(0));
+    assert_eq!(reverted.unwrap()["state"], "behind", "{servers}");
+    shard.nodes[1].process.restart().await.unwrap();
+    shard.expect_everything().await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    assert_eq!(shard.execute(1, "SELECT count() FROM telemetry.logs").await, "6\n");
+    shard.kill(1).await;
+    shard.expect_everything().await;
+    assert_eq!(shard.losses().await, json!([]));
+}
+
+#[tokio::test]
+async fn the_only_complete_server_is_waited_for_and_a_repair_that_keeps_failing_is_explained() {
+    let mut shard = Shard::start(2).await;
+    shard.send().await;
+    let refuse = |table| format!("ALTER TABLE {table} MODIFY SETTING parts_to_throw_insert = 1");
+    assert_eq!(shard.execute(1, &refuse("telemetry.logs")).await, "");
+    shard.nodes[1].deliver("/write", "shop note=\"missed\"").await;
+    until("the cause", async || shard.nodes[0].check("store servers").await.contains("Too many parts")).await;
+
+    // The first node has no reason to avoid the second server, which takes this table.
+    assert_eq!(shard.execute(0, &refuse("flow_log.l7_flow_log")).await, "");
+    let recover = async {
+        let started = Instant::now();
+        until("twice the time that a mirror gets", async || started.elapsed().as_secs() >= 8).await;
+        shard.expect_states(&[(0, "complete"), (1, "behind")]).await;
+        let reset = "ALTER TABLE flow_log.l7_flow_log RESET SETTING parts_to_throw_insert";
+        assert_eq!(shard.execute(0, reset).await, "");
+    };
+    let rows = [(SERVER, 9, "/late", "")];
+    tokio::join!(ingest(&shard.nodes[0], "late", now() - 90, &rows), recover);
+    let gaps =
+        format!("SELECT count() FROM flow_tag.gaps WHERE server = '{}' AND part LIKE '%l7%'", shard.url(0));
+    assert_eq!(shard.execute(1, &gaps).await, "0\n");
+    assert_eq!(complete(&shard.nodes[0], COUNT).await, json!([[3]]));
 }
 
 #[tokio::test]
@@ -223,12 +289,15 @@ async fn both_servers_are_restored_from_a_backup_and_each_arbitrates_its_own_ids
     }
     shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
     shard.send().await;
-    shard.expect_everything().await;
+    shard.expect_everything_but_a_loss(true).await;
+    let losses = shard.losses().await;
+    let restores = losses.as_array().unwrap().iter().filter(|it| it["kind"] == "store");
+    assert_eq!(Vec::from_iter(restores.map(|it| it["description"].to_string().contains("restored"))), [true]);
 
     // While the first server by URL is away, only odd ranges are claimed.
     let first = usize::from(shard.url(1) < shard.url(0));
     shard.kill(first).await;
-    shard.expect_everything().await;
+    shard.expect_everything_but_a_loss(true).await;
     let highest = "SELECT max(number) FROM flow_tag.id_ranges WHERE node = 2";
     let mut before = shard.execute(1 - first, highest).await;
     for _ in 0..2 {

@@ -1,6 +1,7 @@
 //! The cases that only `./dev test all` runs.
 
 use super::*;
+use crate::failures::{apply_rules, expect_rules};
 
 #[tokio::test]
 async fn requests_count_once_when_their_sides_are_in_different_shards() {
@@ -106,7 +107,26 @@ async fn a_drained_shard_takes_no_new_rows_and_is_read_until_it_is_removed() {
     assert_ne!(first.ctl(&remove).await.0, Some(0), "a node still writes to it");
     second.terminate().await;
     until("the shard to be removed", async || first.ctl(&remove).await.0 == Some(0)).await;
-    assert_eq!(complete(&first, COUNT).await, json!([[0]]));
+    let response = first.sql("", COUNT).await;
+    assert!(response.body["partial"].to_string().contains("shard eu/1 was removed"), "{response:?}");
+    assert_eq!(response.rows(), [[json!(0)]]);
+}
+
+#[tokio::test]
+async fn a_shard_that_is_off_with_its_node_raises_alerts() {
+    let Region { nodes: [first, mut second], stores: [_kept, store], files, .. } =
+        Region::start_with(8).await;
+    let checks = ["shard_down", "node_down", "store_disk_almost_full"];
+    let rules = checks.map(|check| format!("{{ alert: {check}, check: {check} }}")).join(", ");
+    apply_rules(&first, &files.0, &format!("- {{ name: a, interval: 1s, rules: [{rules}] }}")).await;
+    for name in checks {
+        let is_quiet = |rule: &Value| name == checks[2] || rule["results"] == 0;
+        expect_rules(&first, name, |rules| rules[0]["health"] == "ok" && is_quiet(rules[0])).await;
+    }
+    second.process.kill().await.unwrap();
+    store.kill().await.unwrap();
+    expect_rules(&first, "shard_down", |rules| rules[0]["alerts"][0]["labels"]["shard"] == "eu/1").await;
+    expect_rules(&first, "node_down", |rules| rules[0]["alerts"][0]["labels"]["node"] == "n2").await;
 }
 
 #[tokio::test]
