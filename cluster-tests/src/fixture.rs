@@ -24,17 +24,18 @@ pub const CONFIGURATION: &str = "[ingest]\nfuture_max = \"100y\"\n";
 /// 2100-01-01, so that rows never exceed a table's TTL.
 pub const SECOND: u64 = 4_102_444_800;
 
-fn fixtures_dir() -> PathBuf {
+/// Where the fixtures are.
+pub fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
 }
 
 /// The paths of all fixtures, sorted by name. There are none before the first release.
 pub fn all() -> Result<Vec<PathBuf>> {
-    if !fixtures_dir().exists() {
+    if !directory().exists() {
         return Ok(Vec::new());
     }
     let mut archives: Vec<PathBuf> =
-        std::fs::read_dir(fixtures_dir())?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
+        std::fs::read_dir(directory())?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     archives.retain(|path| path.extension().is_some_and(|ending| ending == "gz"));
     archives.sort();
     Ok(archives)
@@ -64,7 +65,7 @@ pub fn schema() -> BTreeSet<String> {
 }
 
 /// The file with the [`schema`] of an archive's release.
-pub fn schema_path(archive: &Path) -> PathBuf {
+fn schema_path(archive: &Path) -> PathBuf {
     archive.with_extension("").with_extension("schema")
 }
 
@@ -77,9 +78,9 @@ pub fn unpack(archive: &Path, data: &Path) -> Result<()> {
 
 /// Packs the node's local state from a data directory, excluding ClickHouse's files, and records the schema.
 pub fn pack(data: &Path, name: &str) -> Result<PathBuf> {
-    let path = fixtures_dir().join(format!("{name}.tar.gz"));
+    let path = directory().join(format!("{name}.tar.gz"));
     ensure!(!path.exists(), "{} already exists: a fixture must never be regenerated", path.display());
-    std::fs::create_dir_all(fixtures_dir())?;
+    std::fs::create_dir_all(directory())?;
     let mut archive = tar::Builder::new(GzEncoder::new(File::create(&path)?, Compression::best()));
     archive.mode(tar::HeaderMode::Deterministic);
     for entry in std::fs::read_dir(data.join("state"))? {

@@ -21,13 +21,6 @@ use crate::local_state::{Changes, ColumnFamily, Disk, Durability};
 /// Counters read from ClickHouse, kept on disk in case ClickHouse is lost after the disk was.
 const FLOOR_PREFIX: &[u8] = b"dictionary/floor/";
 
-/// The node IDs that this disk has been used with. Entries with these prefixes were allocated locally.
-const NODE_ID_PREFIX: &[u8] = b"dictionary/number/";
-
-/// Present on disks that mark each unconfirmed entry. The older format instead confirmed the node's own
-/// entries up to a counter.
-const MARKS_KEY: &[u8] = b"dictionary/marks";
-
 /// A kind's number is one byte.
 const KINDS: usize = 256;
 
@@ -42,11 +35,6 @@ pub(super) struct LoadedKind {
 
 /// Determines which entries are confirmed to be in ClickHouse.
 struct Confirmed {
-    /// This node's current and past node IDs.
-    node_ids: HashSet<u32>,
-    /// Highest confirmed ID of the node's own entries, for a disk without marks.
-    counters: HashMap<(Kind, u32), u32>,
-    are_marked: bool,
     /// The node's own entries were confirmed by a different ClickHouse instance.
     by_other_store: bool,
     own: u32,
@@ -93,19 +81,11 @@ pub(super) fn load(disk: &Disk, node_id: NodeId, store_maxima: &HashMap<Kind, u6
         let kind = kind.name();
         warn!(kind, store, confirmed, "ClickHouse lost dictionary entries: rewriting all of them");
     }
-    changes.put(ColumnFamily::Meta, [NODE_ID_PREFIX, &own.to_be_bytes()].concat(), []);
-    disk.write(changes, Durability::Synced)?;
-    let confirmed = Confirmed {
-        node_ids: suffixes(disk, NODE_ID_PREFIX)?
-            .into_iter()
-            .filter_map(|number| Some(u32::from_be_bytes(number.try_into().ok()?)))
-            .collect(),
-        counters: confirmed,
-        are_marked: disk.get(ColumnFamily::Meta, MARKS_KEY)?.is_some(),
-        by_other_store: lost.is_some(),
-        own,
-        marked: suffixes(disk, UNCONFIRMED_PREFIX)?,
-    };
+    if !changes.is_empty() {
+        disk.write(changes, Durability::Synced)?;
+    }
+    let confirmed =
+        Confirmed { by_other_store: lost.is_some(), own, marked: suffixes(disk, UNCONFIRMED_PREFIX)? };
     let mut corrupt = None;
     disk.scan(ColumnFamily::IdToName, b"", |key, name| match entry(key, name) {
         Some((kind, id, name)) => {
@@ -125,9 +105,6 @@ pub(super) fn load(disk: &Disk, node_id: NodeId, store_maxima: &HashMap<Kind, u6
         if !confirmed.marked.contains(&mark(*kind, *id)) {
             marks.put(ColumnFamily::Meta, unconfirmed_key(*kind, *id), []);
         }
-    }
-    if !confirmed.are_marked {
-        marks.put(ColumnFamily::Meta, MARKS_KEY, []);
     }
     if !marks.is_empty() {
         disk.write(marks, Durability::Synced)?;
@@ -154,11 +131,8 @@ impl Loaded {
 
 impl Confirmed {
     fn has(&self, kind: Kind, id: u32) -> bool {
-        let node = id >> COUNTER_BITS;
-        let is_counted = self.counters.get(&(kind, node)).is_some_and(|known| id <= *known);
-        (self.are_marked || is_counted || !self.node_ids.contains(&node))
-            && !(self.by_other_store && node == self.own)
-            && !self.marked.contains(&mark(kind, id))
+        let is_lost = self.by_other_store && id >> COUNTER_BITS == self.own;
+        !is_lost && !self.marked.contains(&mark(kind, id))
     }
 }
 

@@ -1,22 +1,17 @@
 //! Opens the whole data directory of a released node, including its store, and repeats what that node was
 //! asked. Each `fixtures/format-N` has the directory and the answers, and never changes.
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result, bail, ensure};
 use metaflow_cluster_tests::fixture;
-use metaflow_schema::retention::Signal;
 use metaflow_testkit::{Node, binary, eventually};
 use serde_json::Value;
 
 #[tokio::test]
 async fn a_node_of_format_1_gives_the_same_answers() -> Result<()> {
-    let (dir, fixture) =
-        (tempfile::tempdir()?, Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-1"));
+    let (dir, fixture) = (tempfile::tempdir()?, fixture::directory().join("format-1"));
     fixture::unpack(&fixture.join("node.tar.gz"), dir.path())?;
     std::fs::rename(dir.path().join("node"), dir.path().join("data"))?;
-    let retention = Signal::ALL.map(|signal| format!("retention.{} = '3650d'\n", signal.name())).concat();
-    let mut node = Node::start_with(dir.path(), &retention).await?;
+    let mut node = Node::start_with(dir.path(), &super::longest_retention()).await?;
     let answers: Vec<(Vec<Value>, Value)> =
         serde_json::from_slice(&std::fs::read(fixture.join("answers.json"))?)?;
     ensure!(answers.len() > 20, "only {} answers were recorded", answers.len());
