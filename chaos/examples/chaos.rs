@@ -16,7 +16,8 @@ use metaflow_chaos::{
 };
 
 const USAGE: &str = "usage: chaos [--load synthetic|pair|http|mirrored] [--seeds N] [--seed S] \
- [--nodes 2-9] [--agents N] [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
+ [--nodes 2-9] [--agents N] [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] \
+ [--longest MAX_SECONDS_PER_FAULT]";
 
 struct Options {
     seeds: u64,

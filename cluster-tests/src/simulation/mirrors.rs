@@ -1,8 +1,8 @@
 //! One shard of two mirrors, which stop, lag, are emptied and return with older disks, under two nodes.
 //!
 //! Every decision is the nodes' own code (`Topology`, `State`): where to write, whom to wait for, what is
-//! complete, rolled back or lost, and whom to repair from. The statements in between are modeled, in rounds of
-//! one probe interval. Links do not fail, and the first node is never away for longer than a restart.
+//! complete, rolled back or lost, and whom to repair from. The statements in between are modeled, in rounds
+//! of one probe interval. Links do not fail, and the first node is never away for longer than a restart.
 //!
 //! * I20: a server that a node takes for complete has every acknowledged row outside the reported losses.
 //! * I21: it has no deleted row, unless a loss was reported.
