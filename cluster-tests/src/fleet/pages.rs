@@ -115,6 +115,17 @@ impl<'a> Loader<'a> {
         Ok((start.cost_until(&end, self.fleet, &is_page).await?, Some(error).filter(|text| !text.is_empty())))
     }
 
+    /// The statements of pages that have read the most in the last `period`, to explain a failure.
+    pub async fn largest_statements(&self, period: Duration) -> Result<String> {
+        let sql = format!(
+            "SELECT read_rows, type, query_start_time, substring(query, 1, 2000) FROM system.query_log WHERE \
+             type != 'QueryStart' AND {IS_QUERY} AND NOT {IS_RULE} AND query_start_time >= now() - {} \
+             ORDER BY read_rows DESC LIMIT 8",
+            period.as_secs() + 2
+        );
+        self.fleet.client.execute(&sql).await
+    }
+
     /// Returns its error, which is empty if it has printed some rows.
     async fn run_command(&self, name: &str, seconds: u32) -> Result<String> {
         let mut command = Command::new(binary("metaflow"));

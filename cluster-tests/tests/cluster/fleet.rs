@@ -149,7 +149,8 @@ async fn check_pages(fleet: &Fleet) -> Result<()> {
             eprintln!("{result}");
             total += cost.rows_read;
             if error.is_some() || cost.rows_read > bound * 1_000 {
-                failures.push(format!("{result} {}", error.unwrap_or_default()));
+                let statements = loader.largest_statements(cost.elapsed).await?;
+                failures.push(format!("{result} {}\n{statements}", error.unwrap_or_default()));
             }
         }
     }
