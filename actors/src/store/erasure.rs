@@ -10,9 +10,10 @@ use super::{
     regions::{MissingShards, distributed_settings},
     row,
 };
+use crate::metadata::placement::string_hash;
 
-/// Values in one statement, which may have 256 KiB.
-const STATEMENT_VALUES: usize = 10_000;
+/// Two statements with this many values fit into a third, which may have 256 KiB.
+const STATEMENT_VALUES: usize = 5_000;
 
 /// What an [`Erasure`] has found.
 #[derive(Debug, Clone, Default)]
@@ -57,13 +58,20 @@ impl Store {
             statements.extend(SPAN_METRICS.map(qualified).map(delete));
         }
         let id = crate::metadata::placement::string_hash(0, self.query_id());
+        let mut statements = vec![];
+        for keys in span_names.chunks(STATEMENT_VALUES) {
+            let keys = Vec::from_iter(keys.iter().map(u64::to_string)).join(",");
+            let delete =
+                |table| format!("ALTER TABLE {} DELETE WHERE {SPAN_NAME_KEY} IN ({keys})", qualified(table));
+            statements.push((string_hash(0, self.query_id()), SPAN_METRICS.map(delete)));
+        }
         for server in servers {
             server.rename_entries(ids).await?;
-            for sql in &statements {
-                server.mutate(sql).await?;
-            }
-            if !statements.is_empty() {
-                server.record_deletion(id, &statements).await?;
+            for (id, statements) in &statements {
+                for sql in statements {
+                    server.mutate(sql).await?;
+                }
+                server.record_deletion(*id, statements).await?;
             }
         }
         Ok(())
