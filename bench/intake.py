@@ -129,7 +129,7 @@ def wait_for(what, condition):
 
 
 class Server:
-    def __init__(self, name, directory):
+    def __init__(self, name, directory, settings):
         address = free_address()
         self.url, self.directory, self.prefix = f"http://{address}", directory, ""
         if name == "MetaFlow":
@@ -138,7 +138,9 @@ class Server:
                 f"sender_series_max = {2 * ACTIVE_SERIES}}}"
             )
             listeners = f'http.listen = "{address}"\ngrpc.listen = "{free_address()}"'
-            (directory / "config").write_text(f'data_dir = "{directory}/data"\n{listeners}\n{limits}\n')
+            (directory / "config").write_text(
+                f'data_dir = "{directory}/data"\n{listeners}\n{limits}\n{settings}\n'
+            )
             command, ready, self.prefix = (
                 [METAFLOW, "node", "--config=config"],
                 "/health/ready",
@@ -187,9 +189,9 @@ class Server:
 
 
 @contextmanager
-def running(name):
+def running(name, settings=""):
     with tempfile.TemporaryDirectory() as directory:
-        server = Server(name, Path(directory))
+        server = Server(name, Path(directory), settings)
         try:
             wait_for(name, server.ready)
             yield server
@@ -251,11 +253,16 @@ def measure_active_series():
 
 
 def measure_rate(what, count, table, goal, *request):
-    with running("MetaFlow") as server:
-        cpu, wall = server.send(*request, senders=4)
-        wait_for(what, lambda: server.count(table) == count)
-        rates = f"{count / wall:.0f} acknowledged per second, {count / cpu:.0f} stored per CPU second"
-        print(f"{count} {what}: {rates} (goal: {goal} per second on two cores)")
+    def measure(settings):
+        with running("MetaFlow", settings) as server:
+            cpu, wall = server.send(*request, senders=4)
+            wait_for(what, lambda: server.count(table) == count)
+            return cpu, wall
+
+    (cpu, wall), (plain_cpu, plain_wall) = measure(""), measure("redaction.enabled = false")
+    rates = f"{count / wall:.0f} acknowledged per second, {count / cpu:.0f} stored per CPU second"
+    print(f"{count} {what}: {rates} (goal: {goal} per second on two cores)")
+    print(f"  redaction costs {1 - plain_wall / wall:.0%} and {1 - plain_cpu / cpu:.0%} of those (goal: 20%)")
 
 
 random.seed(1)
