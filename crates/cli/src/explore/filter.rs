@@ -250,6 +250,13 @@ fn condition(text: &str, scope: Scope) -> Result<Option<Condition>, String> {
     if values.is_empty() {
         return Err("expected a value".to_owned());
     }
+    if sign.contains(['<', '>']) && list.contains(',') && !list.starts_with('"') {
+        return Err("expected one value; write 1.5 or 1500 without a comma".to_owned());
+    }
+    // `==`, `=~` and other quotes would become part of the value, which then matches nothing.
+    if matches!(sign, "=" | "!=") && list.starts_with(['=', '~', '\'', '‘', '“']) {
+        return Err("write tag=value or tag~text, and quote a value with double quotes".to_owned());
+    }
     let columns = match (TAGS.iter().find(|(alias, _)| *alias == tag), tag, scope) {
         (Some((_, column)), ..) => vec![*column],
         (None, "", Scope::Requests) => {

@@ -105,7 +105,7 @@ export function parseFilter(filter: string): Term[] {
 
 /** Quotes a value if needed. */
 export const literal = (value: string) =>
-  /^$|[\s",]/.test(value) ? `"${value.replace(/["\\]/g, "\\$&")}"` : value;
+  /^$|^[=~'‘“]|[\s",]/.test(value) ? `"${value.replace(/["\\]/g, "\\$&")}"` : value;
 
 /** Builds a `tag=value` term. */
 export const term = (tag: string, value: string) => `${tag}=${literal(value)}`;
@@ -135,6 +135,14 @@ export function compile(filter: string, scope: Scope): { conditions: Condition[]
         );
       }
       if (!values.length) throw new InvalidTerm("expected a value");
+      const list = text.slice(text.indexOf(operator) + operator.length);
+      if (/[<>]/.test(operator) && /^(?!").*,/s.test(list)) {
+        throw new InvalidTerm("expected one value; write 1.5 or 1500 without a comma");
+      }
+      // `==`, `=~` and other quotes would become part of the value, which then matches nothing.
+      if (/^!?=$/.test(operator) && /^[=~'‘“]/.test(list)) {
+        throw new InvalidTerm("write tag=value or tag~text, and quote a value with double quotes");
+      }
       const any = values.flatMap((value) =>
         tag ? compare(column(tag), operator.replace("!", ""), value, scope) : search(value, scope),
       );
