@@ -106,7 +106,12 @@ pub fn parse(yaml: &str, name: &str, now: u32) -> Result<RuleFile, String> {
 
 fn parse_any(yaml: &str, name: &str, now: u32, is_builtin: bool) -> Result<RuleFile, String> {
     let (mut file, mut seen) = (RuleFile::default(), BTreeSet::new());
-    for Document { object, groups } in syntax::documents(yaml)? {
+    let documents = syntax::documents(yaml)?;
+    // Unlike `groups: []`, this removes nothing, since it may be the output of a command that has failed.
+    if documents.is_empty() {
+        file.warnings.push("the file is empty, so nothing has changed".to_owned());
+    }
+    for Document { object, groups } in documents {
         let file_name = object.unwrap_or_else(|| name.to_owned());
         if !file_name.is_empty() {
             check_name(&file_name, NAME_BYTES_MAX).map_err(|error| format!("file {file_name:?}: {error}"))?;

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, de::IgnoredAny};
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 use serde_saphyr::Spanned;
 
 pub(super) type Text = Spanned<String>;
@@ -23,6 +26,8 @@ struct DocumentSyntax {
     metadata: Metadata,
     spec: Option<Box<DocumentSyntax>>,
     items: Option<Vec<DocumentSyntax>>,
+    /// Marks a specification for Sloth.
+    slos: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -63,9 +68,20 @@ pub(super) struct RuleSyntax {
     pub(super) annotations: Templates,
 }
 
-/// The documents with rules. Kubernetes objects of other kinds are skipped.
+fn read<T: DeserializeOwned>(yaml: &str) -> Result<Vec<T>, serde_saphyr::Error> {
+    // Any number of rules may share one anchor. The library still limits what aliases expand to.
+    let options =
+        serde_saphyr::options! { budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false } };
+    serde_saphyr::from_str_multiple_with_options(yaml, options)
+}
+
+/// The documents with rules, which are none in an empty file. Kubernetes objects of other kinds are skipped.
 pub(super) fn documents(yaml: &str) -> Result<Vec<Document>, String> {
-    let all: Vec<DocumentSyntax> = serde_saphyr::from_str_multiple(yaml).map_err(|error| {
+    let keys: Result<Vec<BTreeMap<String, IgnoredAny>>, _> = read(yaml);
+    if keys.is_ok_and(|documents| documents.iter().all(BTreeMap::is_empty)) {
+        return Ok(vec![]);
+    }
+    let all: Vec<DocumentSyntax> = read(yaml).map_err(|error| {
         let message = error.without_snippet().to_string();
         let Some(at) = error.location() else { return message };
         let position = format!("line {}, column {}", at.line(), at.column());
@@ -73,7 +89,13 @@ pub(super) fn documents(yaml: &str) -> Result<Vec<Document>, String> {
     })?;
     let mut documents = vec![];
     for syntax in all.into_iter().flat_map(|mut it| it.items.take().unwrap_or_else(|| vec![it])) {
-        let DocumentSyntax { groups, kind, metadata: Metadata { name, namespace }, spec, items: _ } = syntax;
+        let DocumentSyntax { groups, kind, metadata: Metadata { name, namespace }, spec, items: _, slos } =
+            syntax;
+        if slos.is_some() {
+            return Err(
+                "this is a specification for Sloth: apply what `sloth generate` makes of it".to_owned()
+            );
+        }
         let object = name.map(|name| format!("{}/{name}", namespace.as_deref().unwrap_or("default")));
         match groups.or_else(|| spec?.groups) {
             Some(groups) => documents.push(Document { object, groups }),

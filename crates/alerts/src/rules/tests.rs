@@ -119,6 +119,19 @@ groups: [{name: g, rules: [{alert: A, expr: up, annotations: {runbook-url: null}
     let files = Vec::from_iter(parse(yaml, "own", NOW).unwrap().groups.into_iter().map(|group| group.file));
     assert_eq!(files, ["n/a", "default/b", "own"]);
     assert!(parse("group: []", "", NOW).unwrap_err().contains("lacks the field groups"));
+    assert!(parse("version: prometheus/v1\nslos: []", "", NOW).unwrap_err().contains("sloth generate"));
+}
+
+#[test]
+fn rules_can_share_an_anchor_and_a_file_can_be_empty() {
+    let mut yaml =
+        "groups:\n- name: g\n  rules:\n  - {alert: A, expr: up, labels: &team {team: shop}}\n".to_owned();
+    yaml.extend((0..200).map(|number| format!("  - {{alert: A{number}, expr: up, labels: *team}}\n")));
+    assert_eq!(parse(&yaml, "", NOW).unwrap().groups[0].rules.len(), 201);
+    for yaml in ["", "{}\n", "null\n", "# none yet\n"] {
+        let file = parse(yaml, "own", NOW).unwrap();
+        assert!(file.groups.is_empty() && file.names.is_empty() && file.warnings.len() == 1, "{yaml:?}");
+    }
 }
 
 #[test]
