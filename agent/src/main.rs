@@ -182,7 +182,9 @@ fn start(cli: Cli) -> anyhow::Result<()> {
 fn check_config(config: &Config) -> anyhow::Result<()> {
     init_logging(&config.logging)?;
     metaflow_protocols::Registry::configured(&config.protocols)?.install()?;
-    runtime::check_files(config)
+    runtime::check_files(config)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(metaflow_discovery::check_files(&config.discovery))
 }
 
 async fn serve(

@@ -77,7 +77,8 @@ async fn read(path: &Path) -> anyhow::Result<(String, Vec<JsonResource>)> {
     let parse = async {
         let bytes = tokio::fs::metadata(path).await?.len();
         ensure!(bytes <= BYTES_MAX, "the file is larger than {BYTES_MAX} bytes");
-        let Document { source, resources } = serde_json::from_slice(&tokio::fs::read(path).await?)?;
+        let text = tokio::fs::read_to_string(path).await?;
+        let Document { source, resources } = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
         ensure!(!source.is_empty(), "`source` is empty");
         Ok((format!("file/{source}"), resources))
     };
@@ -102,6 +103,15 @@ mod tests {
         write(r#"{ "kind": "chost", "key": "a" }, { "kind": "chost", "key": "b" }"#);
         let source = find(&path).await.unwrap();
         assert_eq!(source.name(), "file/inventory");
+        let marked = dir.path().join("marked.json");
+        std::fs::write(&marked, "\u{feff}".to_owned() + &std::fs::read_to_string(&path).unwrap()).unwrap();
+        let check = async |files, kubeconfig| {
+            let config = crate::config::Sources { files, kubeconfig, ..Default::default() };
+            crate::check_files(&config).await.map_err(|error| format!("{error:#}"))
+        };
+        assert_eq!(check(vec![marked], None).await, Ok(()));
+        assert!(check(vec![dir.path().join("gone.json")], None).await.unwrap_err().contains("gone.json"));
+        assert!(check(vec![], Some(path.clone())).await.unwrap_err().contains("discovery.kubeconfig"));
         let (node, mut reported) = mpsc::channel(10);
         let mut report = Report::new("file/inventory".to_owned(), node, Arc::default());
         let task = tokio::spawn(async move {

@@ -47,6 +47,14 @@ pub(super) struct ApiAccess {
     env_allowlist: Vec<String>,
 }
 
+pub(super) async fn read_kubeconfig(path: &Path) -> anyhow::Result<Config> {
+    let read = async {
+        let file = Kubeconfig::read_from(path)?;
+        anyhow::Ok(Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?)
+    };
+    read.await.with_context(|| format!("failed to read discovery.kubeconfig {}", path.display()))
+}
+
 impl ApiAccess {
     /// Returns `None` if Kubernetes discovery is disabled or unavailable.
     pub(super) fn new(config: &config::Sources) -> Option<Self> {
@@ -61,11 +69,7 @@ impl ApiAccess {
 
     pub(super) async fn find(&self) -> anyhow::Result<Arc<dyn DiscoveryProvider>> {
         let mut config = match &self.kubeconfig {
-            Some(path) => {
-                let file = Kubeconfig::read_from(path)
-                    .with_context(|| format!("failed to read discovery.kubeconfig {}", path.display()))?;
-                Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?
-            }
+            Some(path) => read_kubeconfig(path).await?,
             None => Config::incluster()?,
         };
         config.read_timeout = Some(READ_TIMEOUT);

@@ -64,6 +64,17 @@ pub(crate) trait DiscoveryProvider: Send + Sync {
     async fn watch(&self, report: &mut Report) -> anyhow::Result<Infallible>;
 }
 
+/// Reads the resource files and the kubeconfig that the configuration names.
+pub async fn check_files(config: &config::Sources) -> anyhow::Result<()> {
+    for path in &config.files {
+        file::find(path).await?;
+    }
+    if let Some(path) = config.kubeconfig.as_ref().filter(|_| config.kubernetes) {
+        kubernetes::read_kubeconfig(path).await?;
+    }
+    Ok(())
+}
+
 /// What has been discovered so far from the agent's configuration and environment.
 #[derive(Default)]
 pub(crate) struct Discovered {
