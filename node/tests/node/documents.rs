@@ -20,6 +20,8 @@ async fn documents_survive_a_restart_and_edits_are_not_overwritten() {
     let panel =
         |number| json!({ "type": "geomap", "title": "World", "description": format!("{number:600}") });
     let large = json!({ "title": "Shop", "panels": Vec::from_iter((0..900).map(panel)) }).to_string();
+    let (code, text) = apply(&node, &large, &[file.to_str().unwrap()]).await;
+    assert!(code == Some(1) && text.contains("are the same dashboard"), "{text}");
     for expected in ["shop: created", "shop: unchanged"] {
         let (code, text) = apply(&node, &large, &[]).await;
         assert!(code == Some(0) && text.contains(expected) && text.contains("type geomap"), "{text}");

@@ -43,9 +43,20 @@ pub(crate) async fn run(client: &Client, command: DashboardCommand) -> Result<()
     match command {
         DashboardCommand::Apply { files, force, dry_run } => {
             // Nothing is saved unless all files are valid.
-            let mut checked = Vec::new();
+            let (mut checked, mut seen) = (Vec::new(), std::collections::HashMap::new());
             for file in &files {
-                checked.push(check(client, file, force).await?);
+                let (json, result) = check(client, file, force).await?;
+                // Without a `uid`, another title gets another UID once the first is saved.
+                let model: Value = serde_json::from_str(&json).unwrap_or_default();
+                let title =
+                    model["uid"].as_str().is_none_or(str::is_empty).then(|| model["title"].to_string());
+                if let Some(first) = seen.insert((result.id.clone(), title), file) {
+                    let [first, file] = [first, file].map(|path| path.display());
+                    let text =
+                        format!("{first} and {file} are the same dashboard: give one a uid of its own");
+                    return Err(Failure::Usage(text));
+                }
+                checked.push((json, result));
             }
             for (json, result) in checked {
                 let change =
