@@ -51,13 +51,6 @@ impl Store {
             0 | 1 => vec![self.clone()],
             _ => topology.serving().map(|(url, _)| self.at(url)).collect(),
         };
-        let mut statements = Vec::new();
-        for keys in span_names.chunks(STATEMENT_VALUES) {
-            let keys = Vec::from_iter(keys.iter().map(u64::to_string)).join(",");
-            let delete = |table| format!("ALTER TABLE {table} DELETE WHERE {SPAN_NAME_KEY} IN ({keys})");
-            statements.extend(SPAN_METRICS.map(qualified).map(delete));
-        }
-        let id = crate::metadata::placement::string_hash(0, self.query_id());
         let mut statements = vec![];
         for keys in span_names.chunks(STATEMENT_VALUES) {
             let keys = Vec::from_iter(keys.iter().map(u64::to_string)).join(",");

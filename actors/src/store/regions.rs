@@ -151,6 +151,11 @@ impl Store {
         loop {
             let topology = self.topology();
             let route = plan(&topology);
+            if let Some(url) = route.servers.iter().find(|url| topology.has_deleted_rows(url)) {
+                return Err(Error::Unfinished(format!(
+                    "{url} has returned with deleted rows, and no other server of its shard responds"
+                )));
+            }
             let runner = route.coordinator.as_ref().map_or_else(|| self.clone(), |url| self.at(url));
             if topology.servers.len() <= 1 {
                 missing.extend(route.missing);

@@ -19,7 +19,7 @@ use metaflow_query::Remote;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-pub(super) use history::{Census, Partitions};
+pub(super) use history::{Census, DELETIONS_RUN, Partitions};
 pub use history::{Checkpoint, LostRange};
 pub(super) use state::record;
 pub use state::{Debt, Member, Origin, RepairProgress, Role, State};
@@ -330,6 +330,15 @@ impl Topology {
         server.origin(url).is_some() && !self.debts.iter().any(|debt| debt.server == url)
     }
 
+    /// Whether a server has gone back to a time before a mirror's last deletion, and has not been repaired.
+    pub(super) fn has_deleted_rows(&self, url: &str) -> bool {
+        let Some(server) = self.servers.get(url).filter(|it| it.origin(url).is_none()) else { return false };
+        let loss = server.state.as_ref().and_then(|state| state.history.loss.as_ref());
+        let mirrors = self.members_of(&server.member.shard).filter(|(other, _)| *other != url);
+        let deleted_ms = mirrors.flat_map(|(_, it)| &it.state).map(|it| it.deleted_ms).max().unwrap_or(0);
+        loss.is_some_and(|loss| deleted_ms > u64::from(loss.seconds.start) * 1_000)
+    }
+
     /// The server of a shard to read: one that responds and is complete, or else the nearest to that.
     pub(super) fn choose<'a>(&'a self, shard: &'a Shard) -> Option<&'a String> {
         let mut servers: Vec<_> = self.members_of(shard).collect();
@@ -356,7 +365,7 @@ impl Topology {
             let server = if *shard == self.own {
                 own.filter(|_| gateway.is_none())
             } else {
-                self.choose(shard).filter(|url| self.is_reachable(url))
+                self.choose(shard).filter(|url| self.is_reachable(url) && !self.has_deleted_rows(url))
             };
             let is_alone = *shard == self.own && gateway.is_none() && !self.is_mirrored();
             if !is_alone && !server.is_some_and(|url| self.is_complete(url)) {

@@ -7,7 +7,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use metaflow_schema::ddl::{DELETED_KEYS, SERVER_RECORDS};
 
-use crate::store::{Error, Store, number, row, topology::record};
+use crate::store::{
+    Error, Store, number, row,
+    topology::{DELETIONS_RUN, record},
+};
 
 /// A mutation rewrites every part that has one of the rows.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -22,9 +25,18 @@ impl Store {
         id: u64,
         statements: &[String],
     ) -> Result<(), Error> {
-        // It belongs to no run. With it, every node that probes the server finds a disk from before.
-        let checkpoint = record("checkpoint", "0", &(), None);
-        self.write_records(&[record("deletion", &id.to_string(), &statements, None), checkpoint]).await
+        self.write_deletion(id, statements, None).await
+    }
+
+    /// With the checkpoint, every node that has probed the server finds a disk from before.
+    async fn write_deletion(
+        &self,
+        id: u64,
+        statements: &[String],
+        time_ms: Option<u64>,
+    ) -> Result<(), Error> {
+        let checkpoint = record("checkpoint", &DELETIONS_RUN.to_string(), &(), time_ms);
+        self.write_records(&[record("deletion", &id.to_string(), &statements, time_ms), checkpoint]).await
     }
 
     /// Gives each of two servers of this node's shard the deletions that only the other has had.
@@ -66,7 +78,6 @@ impl Store {
                 "{url} has rows that were deleted too long ago to be found again: empty its directory"
             )));
         }
-        let version = Some(number(&version)?);
-        target.write_records(&[record("deletion", &id.to_string(), &statements, version)]).await
+        target.write_deletion(id, &statements, Some(number(&version)?)).await
     }
 }

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 
+/// Stands for a run in the checkpoint that ends a deletion, so that later checkpoints do not replace it.
+pub(in crate::store) const DELETIONS_RUN: u64 = 0;
 /// A server's start is computed from two numbers that are rounded down.
 const START_TOLERANCE_SECONDS: u64 = 1;
 /// Enough for a server that starts several times without its mount.

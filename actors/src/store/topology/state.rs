@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use metaflow_engine::regions::Shard;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::history::{History, LostRange};
+use super::history::{DELETIONS_RUN, History, LostRange};
 use crate::store::{Error, Removals, number, quoted, row};
 
 /// A repair whose node has not reported for this long is taken over by another.
@@ -98,6 +98,9 @@ pub struct State {
     /// Changes when the tables are created again, and with each epoch.
     pub id: String,
     pub(in crate::store) origin: Option<Origin>,
+    /// When it last ran a deletion, in Unix milliseconds, or 0.
+    #[serde(default)]
+    pub(in crate::store) deleted_ms: u64,
     #[serde(skip)]
     pub(in crate::store) history: History,
     /// The server's clock, in Unix seconds.
@@ -168,6 +171,7 @@ impl State {
         }
         let epoch = state.history.epoch;
         state.history.tables_id = state.id.clone();
+        state.deleted_ms = state.history.checkpoints.get(&DELETIONS_RUN).copied().unwrap_or(0);
         if epoch > 0 {
             state.id = format!("{}.{epoch}", state.id);
         }

@@ -134,6 +134,23 @@ fn a_write_waits_for_the_only_complete_server_while_it_responds() {
 }
 
 #[test]
+fn a_server_with_an_older_disk_is_behind_and_is_not_read_if_it_has_missed_a_deletion() {
+    for (deleted_ms, is_refused) in [(0, false), (99_000, false), (101_000, true)] {
+        let (mut topology, mut mirror) = (topology(), state(B, B, "eu", &[]));
+        mirror.deleted_ms = deleted_ms;
+        topology.observe(B, mirror, Instant::now());
+        let mut topology: Topology =
+            serde_json::from_str(&serde_json::to_string(&topology).unwrap()).unwrap();
+        let mut older = state(A, "a.1", "", &[]);
+        (older.history.epoch, older.history.loss) =
+            (1, Some(LostRange { cause: String::new(), seconds: 100..200 }));
+        topology.observe(A, older, Instant::now());
+        assert_eq!(topology.statuses()[0].condition, Condition::Behind(None));
+        assert_eq!(topology.has_deleted_rows(A), is_refused);
+    }
+}
+
+#[test]
 fn a_repair_that_keeps_failing_is_shown_although_the_server_takes_no_record_of_it() {
     let mut topology = topology();
     topology.observe(B, state(B, B, "eu", &[A]), Instant::now());
