@@ -225,7 +225,7 @@ impl Mirrors {
             }
             for (notice, since) in topology.missing_notices() {
                 let disk = &mut self.servers[usize::from(notice.server == URLS[1])].disk;
-                disk.gaps.entry((notice, Extent::Notice)).or_insert(since.into());
+                disk.gaps.entry((notice, Extent::Notice)).or_insert_with(|| since.into());
             }
         }
         for server in &mut self.servers {

@@ -166,7 +166,7 @@ impl Reconciler {
         }
         let found = found.context("the tables have disappeared again")?;
         // On its first start, a node only knows of the losses that the store has a record of.
-        if known.fingerprint.as_ref().map_or(found.loss.is_some(), |before| before.id != found.id) {
+        if known.fingerprint.as_ref().map_or_else(|| found.loss.is_some(), |before| before.id != found.id) {
             self.report(&found).await?;
         }
         if known.needs_repair(&found) {
