@@ -222,7 +222,7 @@ export interface paths {
         get: operations["member"];
         put?: never;
         post?: never;
-        /** Removes a dead node from every node's member list. */
+        /** Removes a node from the cluster for good. One that is running or not listed needs `force`. */
         delete: operations["remove_member"];
         options?: never;
         head?: never;
@@ -240,6 +240,23 @@ export interface paths {
         put?: never;
         /** Drains and stops a node. Responds with 202 while the drain continues, and with 409 if it is unsafe. */
         post: operations["drain"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster/members/{node}/readmit": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Undoes the removal of the node with this ID. */
+        post: operations["readmit_member"];
         delete?: never;
         options?: never;
         head?: never;
@@ -445,23 +462,6 @@ export interface paths {
         get: operations["events"];
         put?: never;
         post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/forget/{node_id}/{generation}": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Removes a dead node from this node's member list only. Nodes call this on each other. */
-        post: operations["forget_member"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1905,9 +1905,12 @@ export interface components {
             dry_run?: boolean;
             /** Format: int32 */
             end: number;
-            /** @description A SQL condition. Without one, all rows in the range match. */
+            /**
+             * @description A SQL condition. Without one, all rows in the range match. For tag-values, a `LIKE` pattern, and the
+             *     range is ignored.
+             */
             filter?: string | null;
-            /** @description requests, flows, spans, logs, samples, profiles, file-events, process-events or devices. */
+            /** @description requests, flows, spans, logs, samples, profiles, file-events, process-events, devices or tag-values. */
             signal: string;
             /**
              * Format: int32
@@ -1920,7 +1923,7 @@ export interface components {
             matches: number;
             /** @description What a deletion leaves. */
             note: string;
-            /** @description `rows`, or for samples `series`. */
+            /** @description `rows`, for samples `series`, or `tag values`. */
             unit: string;
         };
         Deployment: {
@@ -2308,6 +2311,11 @@ export interface components {
             effective: string;
             /** @default [] */
             missing: components["schemas"]["MissingNode"][];
+            /**
+             * @description Changes that concurrent ones have overwritten, and stored settings that are invalid.
+             * @default []
+             */
+            problems: string[];
             /** @default [] */
             versions: components["schemas"]["Version"][];
         };
@@ -3052,7 +3060,14 @@ export interface components {
             /** @description Creates the objective, or replaces the one with the same service, endpoint and latency. */
             set: components["schemas"]["Objective"];
         } | {
-            replace: { old?: null | components["schemas"]["Objective"]; new: components["schemas"]["Objective"] };
+            /**
+             * @description Like `set`, but fails with status 409 unless the stored objective equals `old`. Without `old`, there
+             *     must be none.
+             */
+            replace: {
+                new: components["schemas"]["Objective"];
+                old?: components["schemas"]["Objective"] | null;
+            };
         } | {
             /** @description Removes the objective with this service, endpoint and latency. */
             remove: components["schemas"]["Objective"];
@@ -3417,7 +3432,7 @@ export interface components {
             /** @default  */
             name: string;
         };
-        /** @description The nodes that removed the dead node, and those that could not be notified. */
+        /** @description The nodes that know of a removal or readmission, and those that could not be notified. */
         Removed: {
             /** @default [] */
             failed: string[];
@@ -3497,6 +3512,11 @@ export interface components {
             name: string;
         };
         Revoked: {
+            /**
+             * @description Why the backup location lacks the revocation. Until a retry succeeds, a restore would undo it.
+             * @default null
+             */
+            backup_error: string | null;
             /**
              * @description Nodes that accept the token or session until they are in contact again.
              * @default []
@@ -4980,6 +5000,38 @@ export interface operations {
             };
         };
     };
+    readmit_member: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Node ID or name. */
+                node: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Removed"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
     cluster_reachability: {
         parameters: {
             query?: never;
@@ -5478,36 +5530,6 @@ export interface operations {
                         }[];
                     };
                 };
-            };
-            /** @description Failure */
-            default: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["ErrorResponse"];
-                };
-            };
-        };
-    };
-    forget_member: {
-        parameters: {
-            query?: never;
-            header?: never;
-            path: {
-                node_id: string;
-                generation: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description Success */
-            "2XX": {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
             };
             /** @description Failure */
             default: {
