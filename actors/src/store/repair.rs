@@ -372,7 +372,11 @@ impl Store {
         if state.has_data {
             sleep(SETTLE_TIME).await;
         }
+        // Those on an older disk would be reported as lost if their source has been emptied since.
+        let superseded = self.at(url).gaps_of(url).await?;
+        let superseded = Vec::from_iter(superseded.into_iter().filter(|gap| topology.is_gone(&gap.debt)));
         self.open_all_gaps(donor).await?;
+        self.at(url).close_gaps(&superseded).await?;
         self.refresh(url).await?;
         if self.topology().servers.get(url).is_none_or(|now| now.id() != server.id()) {
             return Err(Error::Unfinished("it was emptied again".to_owned()));

@@ -67,6 +67,9 @@ pub(super) struct Server {
     /// The gaps that it is known to hold were recorded before this Unix second of its clock.
     #[serde(default)]
     gaps_until: u64,
+    /// The same under each of its earlier IDs, while it is the source of any debt.
+    #[serde(default)]
+    earlier_gaps_until: BTreeMap<String, u64>,
     /// The Unix second at which they begin, if that is known.
     #[serde(default)]
     pub(super) gaps_since: Option<u64>,
@@ -151,7 +154,14 @@ pub(super) struct Route {
 
 impl Server {
     pub(super) fn new(member: Member) -> Self {
-        Self { member, state: None, gaps_until: 0, gaps_since: None, link: Link::default() }
+        Self {
+            member,
+            state: None,
+            gaps_until: 0,
+            earlier_gaps_until: BTreeMap::new(),
+            gaps_since: None,
+            link: Link::default(),
+        }
     }
 
     /// Notes that it holds gaps for another server now, for rows from the Unix second `since` on.
@@ -434,11 +444,14 @@ impl Topology {
         (server.link.error, server.link.latency) = (conflict, started.elapsed());
         if server.is_reachable() {
             let oldest = state.gaps.iter().filter(|it| !it.debt.is_notice).map(|it| it.oldest).min();
+            if !is_source {
+                (server.gaps_since, server.earlier_gaps_until) = (None, BTreeMap::new());
+            } else if server.id() != state.id {
+                server.earlier_gaps_until.insert(server.id().to_owned(), server.gaps_until);
+            }
             server.state = Some(Arc::new(state));
             if oldest.is_some() {
                 server.note_gaps(oldest);
-            } else if !is_source {
-                server.gaps_since = None;
             }
             if let Some(origin) = server.origin(url).filter(|_| is_own) {
                 self.origin = origin.to_owned();
@@ -507,7 +520,9 @@ impl Topology {
         // This node may have been away during the repair, and the source may have been emptied since.
         let is_repaired = |debt: &Debt| {
             let times = state.repaired.get(&debt.source_id).zip(servers.get(&debt.source));
-            times.is_some_and(|(repaired, source)| *repaired >= source.gaps_until)
+            times.is_some_and(|(repaired, source)| {
+                repaired >= source.earlier_gaps_until.get(&debt.source_id).unwrap_or(&source.gaps_until)
+            })
         };
         debts.retain(|debt| {
             if debt.server == url {

@@ -73,6 +73,12 @@ fn seed_4197_an_agent_lost_its_disk_twice_within_a_second() {
     check_seed(4197);
 }
 
+/// A node that was away took an old gap for unrepaired, because its source had newer gaps under another ID.
+#[test]
+fn seed_126_a_returning_node_reported_a_loss_that_had_been_repaired() {
+    check_seed(126);
+}
+
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in [1, 4, 7] {

@@ -101,9 +101,10 @@ impl State {
         };
         let last_ms = checkpoints.values().copied().filter(|it| *it < seen.time_ms).max().unwrap_or(0);
         let seconds = seconds(last_ms / 1_000)..seconds(self.now.max(seen.time_ms / 1_000) + 1);
-        is_older.then(|| {
-            (seen.epoch.max(*epoch) + 1, self.lost("returned with an older disk".to_owned(), seconds))
-        })
+        // The last epoch of earlier tables is unknown, but it is below the time.
+        let next =
+            if *tables_id == seen.tables_id { seen.epoch + 1 } else { (seen.time_ms / 1_000).max(epoch + 1) };
+        is_older.then(|| (next, self.lost("returned with an older disk".to_owned(), seconds)))
     }
 
     /// A mirror that has not been seeded also still lacks what it lacked before.
@@ -181,7 +182,7 @@ mod tests {
         assert_eq!(check(state("b", 0, &[])), None, "it was emptied");
         let emptied = state("b", 0, &[(600, 700)]).checkpoint().after(Some(&seen));
         let returned = state("a", 1, &[(100, 500)]).rollback(&emptied);
-        assert_eq!(returned.map(|(epoch, loss)| (epoch, loss.seconds)), Some((2, 500..1_001)));
+        assert_eq!(returned.map(|(epoch, loss)| (epoch, loss.seconds)), Some((700, 500..1_001)));
     }
 
     #[test]

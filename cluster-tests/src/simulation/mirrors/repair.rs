@@ -41,6 +41,7 @@ impl Mirrors {
         if let Some(donor) = topology.donor(url)
             && let Some(origin) = topology.origin_from(&donor.source, url)
         {
+            self.servers[target].disk.gaps.retain(|(debt, _), _| !(debt.is_notice && topology.is_gone(debt)));
             self.servers[target].disk.gaps.insert((donor, Extent::Everything), 0);
             self.servers[target].disk.record("origin", "", &origin, self.now);
         }

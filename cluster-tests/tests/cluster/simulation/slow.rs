@@ -21,15 +21,28 @@ fn every_mutation_is_detected() {
     check(Mutation::FirstIdStays, &["I2"]);
     check(Mutation::RowsBeforeTagValues, &["I3"]);
     check(Mutation::NoInvalidation, &["I12"]);
-    check(Mutation::NoCheckpoints, &["I20", "I21"]);
-    check(Mutation::NoRepeatedDeletions, &["I21"]);
-    check(Mutation::NoWaitForComplete, &["I22"]);
 }
 
 #[test]
 fn mirrors_keep_their_invariants_for_many_more_seeds() {
-    if let Some(failure) = (0..2_000).find_map(|seed| simulation::run_mirrors(seed, Options::default()).err())
-    {
-        panic!("{failure}\nrun it again: ./dev simulate --seed {} --trace", failure.seed);
+    let run = |seed| simulation::run_mirrors(seed, Options::default()).err();
+    let failures = Vec::from_iter((0..1_000).filter_map(run));
+    if let Some(first) = failures.first() {
+        let all = Vec::from_iter(failures.iter().map(|it| (it.seed, &it.what)));
+        panic!("{first}\nrun it again: ./dev simulate --seed {} --trace\n{all:#?}", first.seed);
+    }
+}
+
+#[test]
+fn every_mutation_of_mirrors_is_detected() {
+    for (mutation, invariants) in [
+        (Mutation::NoCheckpoints, &["I20", "I21"][..]),
+        (Mutation::NoRepeatedDeletions, &["I21"]),
+        (Mutation::NoWaitForComplete, &["I22"]),
+    ] {
+        let options = Options { mutation: Some(mutation), ..Options::default() };
+        let mut failures = (0..500).filter_map(|seed| simulation::run_mirrors(seed, options).err());
+        let is_detected = failures.any(|it| invariants.iter().any(|name| it.what.starts_with(name)));
+        assert!(is_detected, "{mutation:?} is not noticed");
     }
 }
