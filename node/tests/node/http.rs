@@ -100,7 +100,7 @@ async fn check_invalid_bodies(node: &Node) {
     // A client that sends more than the node reads may lose the response along with the connection, so use a
     // separate connection.
     let large = node.http.post(format!("{}/v1/query/", node.url)).header("connection", "close");
-    if let Ok(response) = large.header("content-type", FORM).body(vec![b'a'; 1 << 20]).send().await {
+    if let Ok(response) = large.header("content-type", FORM).body(vec![b'a'; 3 << 20]).send().await {
         assert_eq!(response.status(), 413);
     }
     let json = post("application/json", b"{\"sql\":\"SHOW TABLES\"}".to_vec()).await.unwrap();
