@@ -168,7 +168,7 @@ async fn check_commands(node: &Node) {
             "node_id,name,shards,partitions,copies\r\n",
         ),
         (&["member", "drain", "n1"], 4, "--force"),
-        (&["member", "remove", "1"], 4, "not dead"),
+        (&["member", "remove", "1"], 4, "cannot remove itself"),
         (&["member", "show", "a/b"], 1, "cannot be used"),
         (&["agent", "list", "-o", "json"], 0, "[]"),
         (&["events", "-o", "csv"], 0, "time,time_ms,node,kind,subject,text\r\n"),
