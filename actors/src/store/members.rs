@@ -91,7 +91,7 @@ impl Upkeep {
     }
 
     /// Finds out which members the configured URLs lead to, and adds those that are new.
-    async fn resolve(&mut self) -> Result<(), Error> {
+    pub async fn resolve(&mut self) -> Result<(), Error> {
         if self.is_ready() && Instant::now() < self.next_attempt {
             return Ok(());
         }

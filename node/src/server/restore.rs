@@ -147,7 +147,11 @@ impl Restore<'_> {
         let (Self { config, store, .. }, server) = (self, location.server());
         location.restore(&self.name, manifest.stages()).await.map_err(|error| anyhow!(explain(&error)))?;
         let is_external = matches!(config.store, config::Store::Server { .. });
-        let upkeep = is_external.then(|| Upkeep::new(store, config.shard(), None)).transpose()?;
+        let mut upkeep = is_external.then(|| Upkeep::new(store, config.shard(), None)).transpose()?;
+        if let Some(upkeep) = &mut upkeep {
+            // Once it is migrated, a server with rows that lists no members passes for a first shard.
+            upkeep.resolve().await.context("failed to set up the store")?;
+        }
         server.migrate().await.context("failed to create ClickHouse tables")?;
         let start = if manifest.has_rows { manifest.created } else { 0 };
         let end = clock::seconds().max(start) + 1;
