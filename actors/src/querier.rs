@@ -372,11 +372,6 @@ impl<S: QueryBackend> Querier<S> {
         Ok(querier)
     }
 
-    /// For a statement that does not go through the querier; see [`Demand::catch_up`].
-    pub async fn catch_up(&self) {
-        self.demand.catch_up(|_| true).await;
-    }
-
     /// A handle whose queries record the regions that their results lack in `missing`, and their
     /// [`Self::freshness`].
     pub fn recording(&self, missing: &MissingShards) -> Self {

@@ -35,6 +35,7 @@ use metaflow_api::cluster::{KnownAgent, MemberState, Status};
 use metaflow_api::dictionary::{LookupParams, ResolveParams, VerifyParams};
 use metaflow_api::inspect::EventKind;
 use metaflow_api::{NodeResult, PerNode, Unresponsive};
+use metaflow_schema::TABLES;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -112,6 +113,19 @@ impl Pipeline {
         let buffering = self.demand.buffering();
         Some(buffering.lag(self.ingester.oldest_age().await?)).filter(|lag| *lag > lag_max)
     }
+
+    /// Waits until the batches that have been accepted so far are stored.
+    async fn store_accepted(&self) {
+        let start = tokio::time::Instant::now();
+        let _waiting = Vec::from_iter(TABLES.iter().map(|table| self.demand.wait_for(table.number)));
+        loop {
+            let waited = start.elapsed();
+            if self.ingester.oldest_age().await.is_none_or(|age| age < waited) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
 }
 
 /// What a node can report about itself. Its JSON form is part of the node-to-node protocol.
@@ -151,6 +165,8 @@ pub(crate) enum Topic {
     /// Kills the query with this number, and reports it.
     KillQuery(u64),
     Settings,
+    /// Responds once the rows that the node has accepted are stored.
+    StoreAccepted,
     /// What alerting rules check.
     Vitals,
     Wal,
@@ -228,6 +244,10 @@ impl Inspector {
             Topic::Queries => to_json(queries::list(config.node_id, running?)),
             Topic::KillQuery(id) => to_json(queries::kill_local(config.node_id, running?, *id)),
             Topic::Settings => to_json(log::settings(config)),
+            Topic::StoreAccepted => {
+                running?.pipeline.store_accepted().await;
+                Ok(Value::Null)
+            }
             Topic::Vitals => to_json(vitals::measure(config, running?, failing_rules()).await?),
             Topic::Wal => to_json(wal::status(&running?.pipeline).await),
         }
@@ -310,6 +330,11 @@ pub(crate) async fn forget_deleted(
     tables: Vec<u32>,
 ) -> InspectResult<Vec<Unresponsive>> {
     Ok(unresponsive_nodes(&gather::<()>(inspector, &Topic::ForgetDeleted(tables), None).await?))
+}
+
+/// Waits until every node has stored the rows that it has accepted. Returns those that did not confirm it.
+pub(crate) async fn store_accepted(inspector: &Inspector) -> InspectResult<Vec<Unresponsive>> {
+    Ok(unresponsive_nodes(&gather::<()>(inspector, &Topic::StoreAccepted, None).await?))
 }
 
 /// Queries all nodes, or the one with this name or ID. The result is sorted by node ID.

@@ -55,6 +55,19 @@ async fn only_the_rows_that_match_are_deleted() {
 }
 
 #[tokio::test]
+async fn rows_that_were_acknowledged_a_moment_ago_are_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    for note in ["first", "second", "third"] {
+        let line = format!("shop note=\"{note}\" {}", now() - 100);
+        assert_eq!(node.push("/write?precision=s", line).await.0, 204);
+        let (code, text) = node.ctl(&["delete", "logs", "--all", "--since", "10m"]).await;
+        assert!(code == Some(0) && text.starts_with("deleted 1 rows") && !text.contains("repeat"), "{text}");
+    }
+    assert_eq!(node.sql("", "SELECT Count(row) FROM logs WHERE time > 0").await.rows(), [[json!(0)]]);
+}
+
+#[tokio::test]
 async fn what_is_sent_again_after_its_deletion_is_stored() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(dir.path()).await;

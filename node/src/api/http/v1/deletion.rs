@@ -40,6 +40,7 @@ async fn delete(
     let Json(DeleteRows { signal, filter, start, end, dry_run }) = request.map_err(rejected)?;
     if signal == TAG_VALUES {
         let pattern = filter.ok_or_else(|| invalid("tag values need a LIKE pattern as the filter"))?;
+        let unstored = store_accepted(&services).await?;
         let values = find(&store, &Erasure::like(&pattern)).await?;
         if !dry_run {
             erase(&store, &fleet, &values).await?;
@@ -47,7 +48,10 @@ async fn delete(
             forgotten.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
         }
         let matches = (values.ids.len() + values.span_names.len()) as u64;
-        let note = format!("rows show them as {ERASED}, and backups are kept");
+        let note = format!(
+            "rows show them as {ERASED}, and backups are kept; the text of requests and spans stays until \
+             you delete those{unstored}"
+        );
         return Ok(json(StatusCode::OK, &Deleted { matches, unit: "tag values".to_owned(), note }));
     }
     // The end is rounded up to a day.
@@ -58,9 +62,7 @@ async fn delete(
     let request = Request { database: None, now_seconds, timezone: None, is_distributed };
     let deletion = Deletion::compile(&signal, filter.as_deref(), start..end, &request);
     let deletion = deletion.map_err(|error| invalid(&error.to_string()))?;
-    if let Some(querier) = services.querier.get() {
-        querier.catch_up().await;
-    }
+    let unstored = store_accepted(&services).await?;
     let matches = store.count_matches(&deletion).await;
     let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
     let erasure = if matches > 0 { Erasure::of_rows(&deletion, &(start..end)) } else { Erasure::default() };
@@ -76,7 +78,7 @@ async fn delete(
     })?;
     let unit = if signal == "samples" { "series" } else { "rows" };
     let edges = if matches!(signal.as_str(), "spans" | "requests") { EDGES } else { "" };
-    let mut note = [REMAINS, edges].concat();
+    let mut note = [REMAINS, edges, &unstored].concat();
     if let count @ 1.. = values.ids.len() + values.span_names.len() {
         note += &format!("; {count} tag values that nothing else has, such as endpoints, are erased");
     }
@@ -91,6 +93,17 @@ async fn delete(
         }
     }
     Ok(json(StatusCode::OK, &Deleted { matches, unit: unit.to_owned(), note }))
+}
+
+/// Rows that are still buffered would outlive the deletion. Returns a note on the nodes that may have some.
+async fn store_accepted(services: &Services) -> Result<String, Response> {
+    let late = inspect::store_accepted(&services.inspector).await;
+    let late = late.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
+    if late.is_empty() {
+        return Ok(String::new());
+    }
+    let names = Vec::from_iter(late.into_iter().map(|node| node.name)).join(", ");
+    Ok(format!("; {names} may hold rows that are not stored yet, so repeat the deletion later"))
 }
 
 async fn find(store: &Store, erasure: &Erasure) -> Result<Erasable, Response> {
