@@ -5,24 +5,20 @@
 //! principals (`admission`); each query's rows, bytes, time and memory are limited. On failure: the error
 //! distinguishes client from server faults. A query is canceled when its caller goes away, and keeps its slot
 //! until ClickHouse has ended it. Rules have slots of their own. Identical concurrent queries share one
-//! execution (`sharing`), and on a large fleet so do those of some seconds (`recent_results`).
+//! execution (`sharing`).
 //!
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
 //! only schedules statements.
 
 mod admission;
 mod blocks;
-mod decoding;
 mod diagnosis;
 mod export;
-mod failed_shapes;
 pub mod flame;
-mod id_sets;
 mod lookup_cache;
 mod patterns;
 mod planning;
 mod preflights;
-mod recent_results;
 mod rows;
 mod scheduler;
 mod sharing;
@@ -31,7 +27,6 @@ mod sql;
 mod tests;
 pub mod top;
 pub mod trace;
-mod trial;
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,11 +49,8 @@ use admission::Admission;
 pub use admission::Ticket;
 pub use blocks::Blocks;
 pub use export::Exported;
-use failed_shapes::FailedShapes;
-use recent_results::RecentResults;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
-pub use trial::TRIAL_SETTINGS;
 
 /// Maximum result size. It bounds the memory of callers that collect all rows.
 const RESULT_BYTES_MAX: usize = 64 << 20;
@@ -98,8 +90,6 @@ pub struct Query {
     chunks: mpsc::Sender<Chunk>,
     deadline: Instant,
     workload: Workload,
-    /// Whether later queries may get its result.
-    is_reusable: bool,
     ticket: Arc<Ticket>,
     missing: MissingShards,
 }
@@ -288,14 +278,8 @@ pub struct Querier<S> {
     deadline: Option<Instant>,
     demand: Demand,
     flush_names: BeforeInsert,
-    id_cache: Arc<id_sets::Cache>,
-    shares_searches: bool,
-    decoder: Arc<decoding::Decoder>,
-    failed_trials: Arc<FailedShapes>,
     /// By [`Workload`], so that readers cannot fill that of the rules.
     preflight_caches: Arc<[preflights::Cache; 2]>,
-    recent_results: Arc<RecentResults>,
-    reuses_results: bool,
     workload: Workload,
     missing: MissingShards,
     /// What the results since [`Querier::recording`] are subject to.
@@ -315,13 +299,7 @@ impl<S> Clone for Querier<S> {
             deadline: self.deadline,
             demand: self.demand.clone(),
             flush_names: Arc::clone(&self.flush_names),
-            id_cache: Arc::clone(&self.id_cache),
-            shares_searches: self.shares_searches,
-            decoder: Arc::clone(&self.decoder),
-            failed_trials: Arc::clone(&self.failed_trials),
             preflight_caches: Arc::clone(&self.preflight_caches),
-            recent_results: Arc::clone(&self.recent_results),
-            reuses_results: self.reuses_results,
             workload: self.workload,
             missing: self.missing.clone(),
             freshness: Arc::clone(&self.freshness),
@@ -355,13 +333,7 @@ impl<S: QueryBackend> Querier<S> {
             config,
             demand,
             flush_names,
-            id_cache: Arc::new(id_sets::Cache::new()),
-            shares_searches: true,
-            decoder: Arc::new(decoding::Decoder::new()),
-            failed_trials: Arc::default(),
             preflight_caches: Arc::new([(); 2].map(|()| preflights::Cache::new())),
-            recent_results: Arc::default(),
-            reuses_results: false,
             workload: Workload::Interactive,
             missing: MissingShards::default(),
             freshness: Arc::default(),
@@ -424,53 +396,16 @@ impl<S: QueryBackend> Querier<S> {
         Ok(compiled.await.map_err(|error| Error::Unavailable(format!("failed to compile: {error}")))??)
     }
 
-    async fn run<R: DeserializeOwned>(&self, mut statement: Statement) -> Result<Rows<R>, Error> {
-        let querier = self.prepare(&mut statement).await?;
-        if let Some(rows) = querier.run_encoded(&statement).await? {
-            return Ok(rows);
-        }
-        Rows::open(statement.columns, statement.notes, querier.submit(&statement.sql, &statement.limits)?)
-            .await
+    async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
+        let body = self.start_statement(&statement, rows::FORMAT).await?;
+        Rows::open(statement.columns, statement.notes, body).await
     }
 
-    /// Does what must precede either form of a statement, and returns the handle that is to run it.
-    async fn prepare(&self, statement: &mut Statement) -> Result<Self, Error> {
-        let Statement {
-            sql,
-            columns: _,
-            limits,
-            notes: _,
-            regexes,
-            id_sets,
-            preflights: _,
-            reads: _,
-            freshness,
-            seconds,
-            retained,
-            dropped,
-            narrowed: _,
-            encoded,
-        } = statement;
-        let reuses_results = self.is_large() && freshness.is_some() && self.workload == Workload::Interactive;
-        self.record_freshness(freshness.take(), seconds.take(), std::mem::take(retained), dropped.take());
-        self.validate(regexes, limits).await?;
-        for set in id_sets {
-            if let Some(ids) = self.ids(set).await? {
-                set.inline(&ids, sql);
-                encoded.iter_mut().for_each(|encoded| set.inline(&ids, &mut encoded.sql));
-            }
-        }
-        Ok(Self { reuses_results, ..self.clone() })
-    }
-
-    /// The rows of a statement that needs no preparation, and the regions that they lack.
-    async fn run_lookup<R: DeserializeOwned>(
-        &self,
-        statement: &Statement,
-    ) -> Result<(Vec<R>, MissingShards), Error> {
-        let missing = MissingShards::default();
-        let body = self.recording(&missing).submit(&statement.sql, &statement.limits)?;
-        Ok((Rows::open(statement.columns.clone(), vec![], body).await?.collect().await?, missing))
+    /// Records what a statement's result is subject to, and submits it.
+    async fn start_statement(&self, statement: &Statement, format: &str) -> Result<Body, Error> {
+        self.record_freshness(statement);
+        self.validate(&statement.regexes, &statement.limits).await?;
+        self.submit_as(&statement.sql, &statement.limits, format)
     }
 
     async fn validate(&self, regexes: &Regexes, limits: &Limits) -> Result<(), Error> {
@@ -504,15 +439,8 @@ impl<S: QueryBackend> Querier<S> {
         }
         let body =
             Body { chunks, deadline, timeout: self.config.timeout, killed: self.ticket.killed.clone() };
-        let (is_reusable, ticket) = (self.reuses_results, self.ticket());
-        if is_reusable && let Some((content, lacking)) = self.recent_results.get((&sql, &settings)) {
-            missing.extend(lacking.names());
-            for chunk in [Some(content), None] {
-                sender.try_send(Ok(chunk)).expect("the channel holds two chunks");
-            }
-            return Ok(body);
-        }
-        let query = Query { sql, settings, chunks: sender, deadline, workload, is_reusable, ticket, missing };
+        let query =
+            Query { sql, settings, chunks: sender, deadline, workload, ticket: self.ticket(), missing };
         if !self.mailbox.send(Msg::Run(query)) {
             return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
         }

@@ -234,8 +234,7 @@ impl Inspector {
             }
             Topic::ForgetDeleted(tables) => {
                 // A node that is starting has stored nothing yet.
-                if let Ok(Components { intake, querier, pipeline, .. }) = running {
-                    querier.forget_tag_values();
+                if let Ok(Components { intake, pipeline, .. }) = running {
                     tables.iter().for_each(|table| intake.forget_deleted(*table));
                     pipeline.maintenance.purge_deleted().await.map_err(|error| format!("{error:#}"))?;
                 }

@@ -5,22 +5,14 @@
 
 use metaflow_query::{
     Request, Statement,
-    encoded::{Cell, Encoded},
     language::{Block, Column, Read},
 };
 
-use super::{
-    Error, Querier, QueryBackend,
-    decoding::{Decodable, Table},
-    request_at,
-    rows::Body,
-};
+use super::{Error, Querier, QueryBackend, request_at, rows::Body};
 
 /// A result that is being received.
 #[derive(Debug, Default)]
 pub struct Blocks {
-    /// The whole result, if the querier has added its names.
-    decoded: Option<Block>,
     /// `None` after the last chunk.
     body: Option<Body>,
     buffer: Vec<u8>,
@@ -42,61 +34,10 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     /// Returns once the statement has run.
-    async fn open_blocks(&self, mut statement: Statement) -> Result<Blocks, Error> {
-        let querier = self.prepare(&mut statement).await?;
-        if let Some(blocks) = querier.run_encoded(&statement).await? {
-            return Ok(blocks);
-        }
-        let mut blocks = Blocks::new(querier.submit_as(&statement.sql, &statement.limits, Blocks::FORMAT)?);
+    async fn open_blocks(&self, statement: Statement) -> Result<Blocks, Error> {
+        let mut blocks = Blocks::new(self.start_statement(&statement, "Native").await?);
         blocks.fill(1).await?;
         Ok(blocks)
-    }
-}
-
-impl Decodable for Blocks {
-    const FORMAT: &str = "Native";
-    /// The columns, without their values.
-    type Header = Block;
-    /// A number's bits.
-    type Other = u64;
-
-    async fn to_cells(buffer: Vec<u8>, _: &Encoded) -> Result<Table<Self>, Error> {
-        let (mut blocks, mut header, mut rows) = (Self { buffer, ..Self::default() }, vec![], vec![]);
-        // A negative one may also be a large unsigned one.
-        let integer = |it: i64| u64::try_from(it).map_or(Cell::Other(it as u64), Cell::Unsigned);
-        while let Some(block) = blocks.next().await? {
-            let first = rows.len();
-            header = block;
-            for column in &mut header {
-                let cells: Vec<_> = match column {
-                    Column::Integers(values) => values.drain(..).map(integer).collect(),
-                    Column::Floats(values) => values.drain(..).map(|it| Cell::Other(it.to_bits())).collect(),
-                    Column::Texts(values) => values.drain(..).map(Cell::Text).collect(),
-                };
-                rows.resize_with(first + cells.len(), Vec::new);
-                rows[first..].iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
-            }
-        }
-        Ok((header, rows))
-    }
-
-    fn from_cells((mut block, rows): Table<Self>, statement: &Statement) -> Self {
-        let has_rows = !rows.is_empty();
-        block.truncate(statement.columns.len());
-        for row in rows {
-            for (column, cell) in block.iter_mut().zip(row) {
-                let (bits, text) = match cell {
-                    Cell::Text(text) => (0, text),
-                    Cell::Unsigned(bits) | Cell::Other(bits) => (bits, String::new()),
-                };
-                match column {
-                    Column::Integers(values) => values.push(bits as i64),
-                    Column::Floats(values) => values.push(f64::from_bits(bits)),
-                    Column::Texts(values) => values.push(text),
-                }
-            }
-        }
-        Self { decoded: has_rows.then_some(block), ..Self::default() }
     }
 }
 
@@ -108,7 +49,7 @@ impl Blocks {
     /// The next rows, or `None` after the last one.
     pub async fn next(&mut self) -> Result<Option<Block>, Error> {
         if !self.fill(1).await? {
-            return Ok(self.decoded.take());
+            return Ok(None);
         }
         let (mut block, columns, rows) = (vec![], self.length().await?, self.length().await?);
         for _ in 0..columns {

@@ -21,9 +21,8 @@ impl<S: QueryBackend> Querier<S> {
         querier.plan_and_run(compile, |(statement, format)| querier.encode(statement, format)).await
     }
 
-    async fn encode(&self, mut statement: Statement, format: Format) -> Result<Exported, Error> {
-        let querier = self.prepare(&mut statement).await?;
-        let body = querier.submit_as(&statement.sql, &statement.limits, format.name)?;
+    async fn encode(&self, statement: Statement, format: Format) -> Result<Exported, Error> {
+        let body = self.start_statement(&statement, format.name).await?;
         // A format may be far larger than the data that ClickHouse has measured.
         Ok(Exported { format, content: body.collect(RESULT_BYTES_MAX).await?, notes: statement.notes })
     }

@@ -1,5 +1,5 @@
-//! Caches what is looked up for a statement, so that the queries of all pages and dashboards share it: the
-//! IDs of the names in filters, the results of preflights, and the names in results.
+//! Caches what is looked up for a statement, so that the queries of all pages and dashboards share it:
+//! the results of preflights.
 //!
 //! A lookup serves all queries that arrived before it started, such as a dashboard's panels that wait for
 //! their turn: it has seen everything that they must see. Later queries use it only if it may be stale.
@@ -72,10 +72,6 @@ impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
         self.entries().get(sql).filter(|entry| entry.serves(arrival, self.ttl))?.result.get().cloned()
     }
 
-    pub(super) fn remove(&self, sql: &str) {
-        self.entries().remove(sql);
-    }
-
     fn entry(
         &self,
         sql: &str,
@@ -102,77 +98,5 @@ impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
 
     fn entries(&self) -> MutexGuard<'_, HashMap<String, Entry<T>>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use metaflow_query::Ids;
-
-    use super::*;
-
-    const ENTRIES_MAX: usize = 8;
-    const ID_TTL: Duration = Duration::from_secs(2);
-
-    impl Cached for Option<Ids> {
-        fn may_be_stale(&self) -> bool {
-            self.is_some()
-        }
-    }
-
-    /// The result for the name `number`, if a lookup would return `text`.
-    async fn get(
-        cache: &LookupCache<Option<Ids>, ENTRIES_MAX>,
-        number: usize,
-        since_arrival: Range<Instant>,
-        text: &str,
-    ) -> Option<Ids> {
-        let look_up = async { Ok::<_, ()>(ids(text)) };
-        cache.get(&number.to_string(), since_arrival, look_up).await.unwrap()?
-    }
-
-    fn ids(text: &str) -> Option<Ids> {
-        Ids::parse(text).filter(|ids| !ids.is_empty())
-    }
-
-    #[tokio::test]
-    async fn new_names_show_at_once_and_changes_after_the_ttl() {
-        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
-        let (soon, late) = (start + ID_TTL / 2, start + ID_TTL);
-        assert_eq!(get(&cache, 0, start..start, "[]").await, None);
-        assert_eq!(get(&cache, 0, start..start, "[1]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, soon..soon, "[1,2]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, late..late, "[1,2]").await, ids("[1,2]"));
-    }
-
-    #[tokio::test]
-    async fn a_lookup_serves_the_queries_that_were_waiting_when_it_started() {
-        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
-        let (first, second) = (start + ID_TTL / 4, start + ID_TTL / 2);
-        assert_eq!(get(&cache, 0, start..first, "[]").await, None);
-        assert_eq!(get(&cache, 0, start..second, "[1]").await, None);
-        assert_eq!(get(&cache, 0, second..second, "[1]").await, ids("[1]"));
-    }
-
-    #[tokio::test]
-    async fn waiting_for_a_busy_store_does_not_make_a_query_repeat_a_lookup() {
-        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
-        let (soon, late) = (start + ID_TTL / 2, start + 3 * ID_TTL);
-        assert_eq!(get(&cache, 0, start..start, "[1]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, soon..late, "[1,2]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, start + ID_TTL..late, "[1,2]").await, ids("[1,2]"));
-    }
-
-    #[tokio::test]
-    async fn a_full_cache_drops_useless_results_and_then_the_oldest() {
-        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
-        let at = |number: usize| start + Duration::from_millis(number as u64);
-        for number in 0..ENTRIES_MAX + 2 {
-            get(&cache, number, at(number)..at(number), if number == 3 { "[]" } else { "[1]" }).await;
-        }
-        let now = at(100);
-        assert_eq!(get(&cache, 1, now..now, "[2]").await, ids("[1]"));
-        assert_eq!(get(&cache, ENTRIES_MAX + 1, now..now, "[2]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, now..now, "[2]").await, ids("[2]"));
     }
 }

@@ -1,14 +1,11 @@
 //! Compiles queries for the current state of the rollups, and collects what that makes their results subject
 //! to.
 
-use std::{
-    ops::Range,
-    sync::{Arc, PoisonError},
-};
+use std::sync::{Arc, PoisonError};
 
 use metaflow_query::{
     Compiled, Preflight, PreflightResults, Statement, StoreState,
-    rollup::{Freshness, Progress, Retained},
+    rollup::{Freshness, Progress},
 };
 use metaflow_schema::rollup::INPUT_TABLES;
 use tokio::time::Instant;
@@ -78,16 +75,13 @@ impl<S: QueryBackend> Querier<S> {
         self.is_large() && self.workload == Workload::Interactive
     }
 
-    /// Takes the fields of a [`Statement`].
-    pub(super) fn record_freshness(
-        &self,
-        freshness: Option<Freshness>,
-        seconds: Option<Range<i64>>,
-        retained: Retained,
-        dropped: Option<String>,
-    ) {
-        let mut freshness = Freshness { seconds, retained, ..freshness.unwrap_or_default() };
-        freshness.warnings.extend(dropped);
+    pub(super) fn record_freshness(&self, statement: &Statement) {
+        let mut freshness = Freshness {
+            seconds: statement.seconds.clone(),
+            retained: statement.retained.clone(),
+            ..statement.freshness.clone().unwrap_or_default()
+        };
+        freshness.warnings.extend(statement.dropped.clone());
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness);
     }
 

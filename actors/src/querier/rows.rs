@@ -5,22 +5,15 @@
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use metaflow_query::{
-    ColumnKind, ResultColumn, Statement, Value,
-    encoded::{Cell, Encoded},
-};
+use metaflow_query::{ColumnKind, ResultColumn, Value};
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::value::RawValue;
 use tokio::{
     sync::mpsc,
     time::{Duration, Instant, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    BackendError, Error, RESULT_BYTES_MAX,
-    decoding::{Decodable, Table},
-};
+use super::{BackendError, Error, RESULT_BYTES_MAX};
 
 /// The format that [`Rows`] decodes: a line of names, a line of types, and one line per row.
 pub(super) const FORMAT: &str = "JSONCompactEachRowWithNamesAndTypes";
@@ -118,50 +111,6 @@ impl<R: DeserializeOwned> Rows<R> {
         buffer.extend(&more.buffer[more.start..]);
         let lines = Lines { buffer, start: 0, body: more.body };
         Self { columns: typed(columns, types), notes: vec![], lines, row: PhantomData }
-    }
-}
-
-impl<R> Decodable for Rows<R> {
-    const FORMAT: &str = FORMAT;
-    /// The columns' types.
-    type Header = Vec<String>;
-    type Other = Box<RawValue>;
-
-    async fn to_cells(buffer: Vec<u8>, encoded: &Encoded) -> Result<Table<Self>, Error> {
-        let (mut lines, mut rows) = (Lines { buffer, ..Lines::default() }, vec![]);
-        let types = lines.types(encoded.column_count()).await?;
-        let read =
-            Vec::from_iter(types.iter().enumerate().map(|(at, it)| encoded.reads(at).then_some(it.as_str())));
-        while let Some(row) = lines.next::<Vec<Box<RawValue>>>().await? {
-            let cells = row.into_iter().zip(&read).map(|(json, value_type)| {
-                let cell = value_type.and_then(|value_type| match value_type {
-                    // Other types in quotes, such as addresses, are not sorted like their text.
-                    "String" => serde_json::from_str(json.get()).ok().map(Cell::Text),
-                    _ => json.get().parse().ok().map(Cell::Unsigned),
-                });
-                cell.unwrap_or(Cell::Other(json))
-            });
-            rows.push(cells.collect());
-        }
-        Ok((types, rows))
-    }
-
-    fn from_cells((types, rows): Table<Self>, statement: &Statement) -> Self {
-        let mut buffer = vec![];
-        for row in rows {
-            for (at, cell) in row.into_iter().enumerate() {
-                buffer.extend_from_slice(if at == 0 { b"[" } else { b", " });
-                let written = match cell {
-                    Cell::Text(text) => serde_json::to_writer(&mut buffer, &text),
-                    Cell::Unsigned(number) => serde_json::to_writer(&mut buffer, &number),
-                    Cell::Other(json) => serde_json::to_writer(&mut buffer, &json),
-                };
-                written.expect("writing to memory cannot fail");
-            }
-            buffer.extend_from_slice(b"]\n");
-        }
-        let (columns, notes) = (typed(statement.columns.clone(), types), statement.notes.clone());
-        Self { columns, notes, lines: Lines { buffer, ..Lines::default() }, row: PhantomData }
     }
 }
 

@@ -12,11 +12,10 @@ use metaflow_query::rollup::table_name;
 use metaflow_quota::Lease;
 use metaflow_schema::{TABLES, ddl::IDS, names::DICTIONARY};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::{task::JoinSet, time::Instant};
+use tokio::task::JoinSet;
 
 use super::{
     BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, admission::busy, sharing::Execution,
-    trial::may_be_avoidable,
 };
 use crate::store;
 
@@ -111,33 +110,20 @@ impl<S: QueryBackend> Querier<S> {
     async fn respond(&self, execution: &Execution, mark: &str, slot: &mut Option<Lease>) {
         let mut settings = execution.settings.clone();
         settings.push((store::MARK_SETTING, mark.to_owned()));
-        let mut trial = self.trial(&execution.sql, &settings);
         loop {
-            let (mut bytes, started) = (0, Instant::now());
+            let mut bytes = 0;
             let limited = |chunk: Result<Bytes, BackendError>| {
                 bytes += chunk.as_ref().map_or(0, Bytes::len);
                 if bytes > RESULT_BYTES_MAX { Err(BackendError::TooLarge(RESULT_BYTES_MAX)) } else { chunk }
             };
-            let attempt = trial.take();
-            let settings = attempt.as_ref().map_or(&settings, |it| &it.settings);
-            let body = self.source.select(&execution.sql, settings, &execution.missing);
+            let body = self.source.select(&execution.sql, &settings, &execution.missing);
             let mut body = pin!(body.map(limited).peekable());
-            match (body.as_mut().peek().await, &attempt) {
-                (Some(Err(BackendError::Unavailable(_))), _) if self.source.is_restarting() => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
-                (Some(Err(error)), Some(trial)) if may_be_avoidable(error) => {
-                    tracing::debug!(%error, "a statement failed its trial, so it runs with the optimizer");
-                    self.failed_trials.record_failure(trial.shape, Instant::now());
-                }
-                (first, _) => {
-                    if let Some(trial) = attempt.as_ref().filter(|_| !matches!(first, Some(Err(_)))) {
-                        self.failed_trials.record_success(trial.shape, Instant::now());
-                    }
-                    let recent = (&*self.recent_results, started);
-                    return execution.deliver(body, slot.take(), recent, |error| self.map_error(error)).await;
-                }
+            let is_unavailable =
+                matches!(body.as_mut().peek().await, Some(Err(BackendError::Unavailable(_))));
+            if !(is_unavailable && self.source.is_restarting()) {
+                return execution.deliver(body, slot.take(), |error| self.map_error(error)).await;
             }
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }

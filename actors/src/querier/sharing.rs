@@ -1,12 +1,13 @@
 //! Lets identical concurrent queries share one execution, such as those of a dashboard on several screens.
 //!
 //! A query can join until ClickHouse responds, which it does only once the statement is done, but not after
-//! the rows that it reads have become too old. Only `recent_results` are kept beyond that. The execution is
-//! canceled when its last reader has gone or timed out.
+//! the rows that it reads have become too old. The execution is canceled when its last reader has gone or
+//! timed out.
 
 use std::{
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -17,18 +18,19 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{BackendError, Error, Query, Workload, preflights, recent_results::RecentResults, rows::Chunk};
+use super::{BackendError, Error, Query, Workload, rows::Chunk};
 use crate::store::regions::MissingShards;
 
 /// Queries that join take no place in the queue, so they need a limit of their own.
 const READERS_MAX: usize = 64;
+/// How long a running statement can be joined. It does not see the rows that are inserted meanwhile.
+pub(super) const JOINABLE_DURATION: Duration = Duration::from_secs(5);
 
 /// A queued or running statement, and the callers that wait for its result.
 pub(super) struct Execution {
     pub(super) sql: String,
     pub(super) settings: Vec<(&'static str, String)>,
     workload: Workload,
-    is_reusable: bool,
     /// The regions that the result lacks.
     pub(super) missing: MissingShards,
     audience: Mutex<Audience>,
@@ -51,25 +53,18 @@ struct Reader {
 
 impl Execution {
     pub(super) fn new(query: Query) -> Self {
-        let Query { sql, settings, chunks, deadline, workload, is_reusable, ticket, missing } = query;
+        let Query { sql, settings, chunks, deadline, workload, ticket, missing } = query;
         let audience = Audience {
             readers: vec![Reader { chunks, deadline, missing }],
             queued_for: Some(ticket.principal.clone()),
             open_until: Some(deadline),
         };
-        Self {
-            sql,
-            settings,
-            workload,
-            is_reusable,
-            missing: MissingShards::default(),
-            audience: Mutex::new(audience),
-        }
+        Self { sql, settings, workload, missing: MissingShards::default(), audience: Mutex::new(audience) }
     }
 
     /// Adds the query's caller to the readers if the query is the same and can still get the whole result.
     pub(super) fn join(&self, query: &Query) -> bool {
-        let Query { sql, settings, chunks, deadline, workload, is_reusable: _, ticket, missing } = query;
+        let Query { sql, settings, chunks, deadline, workload, ticket, missing } = query;
         if (*workload, sql, settings) != (self.workload, &self.sql, &self.settings) {
             return false;
         }
@@ -88,8 +83,7 @@ impl Execution {
     pub(super) fn start(&self) {
         let mut audience = self.audience();
         audience.queued_for = None;
-        // A statement does not see the rows that are inserted while it runs.
-        audience.open_until = audience.open_until.map(|until| until.min(Instant::now() + preflights::TTL));
+        audience.open_until = audience.open_until.map(|until| until.min(Instant::now() + JOINABLE_DURATION));
     }
 
     /// Returns once all readers have gone or timed out.
@@ -111,18 +105,16 @@ impl Execution {
         }
     }
 
-    /// Sends a response that has begun to all readers, as fast as each reads it. `started` is when the
-    /// statement was sent.
+    /// Sends a response that has begun to all readers, as fast as each reads it.
     pub(super) async fn deliver(
         &self,
         body: impl Stream<Item = Result<Bytes, BackendError>>,
         slot: Option<Lease>,
-        (recent, started): (&RecentResults, Instant),
         map_error: impl Fn(BackendError) -> Error,
     ) {
         let (readers, slot) = (self.close(), slot.map(Arc::new));
         readers.iter().for_each(|reader| reader.missing.extend(self.missing.names()));
-        if let ([reader], false) = (readers.as_slice(), self.is_reusable) {
+        if let [reader] = readers.as_slice() {
             return reader.send(body, slot, &map_error).await;
         }
         // One copy is kept, so that a slow reader does not delay the others. The slot is held until the
@@ -132,10 +124,6 @@ impl Execution {
             && let Some(chunk) = body.next().await
         {
             chunks.push(chunk);
-        }
-        let complete: Option<Vec<_>> = chunks.iter().map(|chunk| chunk.as_deref().ok()).collect();
-        if let Some(chunks) = complete.filter(|_| self.is_reusable) {
-            recent.insert((&self.sql, &self.settings), started, &chunks, &self.missing);
         }
         let mut sends = Vec::with_capacity(readers.len());
         for reader in &readers {

@@ -126,9 +126,9 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
 
 #[tokio::test]
 async fn the_slot_is_free_before_the_last_reader_sees_the_end() {
-    for (readers, reuses_results) in [(1, false), (1, true), (2, false)] {
+    for readers in [1, 2] {
         // The channel holds its two chunks, so the end has to wait for the reader.
-        let mut querier = Querier { reuses_results, ..querier(Some(Ok(b"123456"))).await };
+        let mut querier = querier(Some(Ok(b"123456"))).await;
         querier.config.timeout = Duration::from_secs(600);
         let gate = querier.source.gate.write().await;
         let bodies = Vec::from_iter((0..readers).map(|_| querier.submit("a", &LIMITS).unwrap()));
@@ -139,34 +139,6 @@ async fn the_slot_is_free_before_the_last_reader_sees_the_end() {
             assert_eq!(read(body).await.unwrap(), b"123456");
         }
     }
-}
-
-/// Runs a count twice, and returns how often the store has run it.
-async fn executions_for_two(querier: &Querier<FakeBackend>) -> usize {
-    querier.source.queries.lock().unwrap().clear();
-    for _ in 0..2 {
-        let mut statement = match metaflow_query::compile(SQL, &NOW) {
-            Ok(metaflow_query::Compiled::Select(statement)) => statement,
-            other => panic!("{other:?}"),
-        };
-        let missing = MissingShards::default();
-        let prepared = querier.recording(&missing).prepare(&mut statement).await.unwrap();
-        let body = read(prepared.submit(&statement.sql, &LIMITS).unwrap()).await;
-        assert!(body.is_err() || body.unwrap() == BODY && missing.names() == ["us".to_owned()].into());
-    }
-    querier.source.queries.lock().unwrap().len()
-}
-
-#[tokio::test]
-async fn the_viewers_of_a_large_fleet_share_counts_for_some_seconds() {
-    let (working, failing) = (querier(Some(Ok(BODY))).await, querier(Some(Err(241))).await);
-    assert_eq!(executions_for_two(&working).await, 2, "on a small fleet, each reads the newest rows");
-    for querier in [&working, &failing] {
-        *querier.source.progress.lock().unwrap() = Some(Progress { is_large: true, ..Progress::default() });
-    }
-    assert_eq!(executions_for_two(&failing).await, 2, "errors are not kept");
-    assert_eq!(executions_for_two(&working).await, 1);
-    assert_eq!(executions_for_two(&working.for_rule(Principal::system())).await, 2);
 }
 
 #[tokio::test]
@@ -240,33 +212,13 @@ async fn a_rule_waits_for_buffered_rows() {
 
 #[tokio::test]
 async fn new_names_are_stored_before_a_lookup_while_their_rows_stay_buffered() {
-    let filtered = "SELECT flow_id FROM l7_flow_log WHERE endpoint = '/new'";
-    for (sql, is_rule) in [(filtered, true), ("SHOW TAG host VALUES FROM l7_flow_log", false)] {
-        let (querier, flushing) = with_buffered_requests().await;
-        let reader = if is_rule { querier.for_rule(Principal::system()) } else { querier.clone() };
-        tokio::select! {
-            _ = reader.all_rows(sql) => panic!("{sql} did not wait"),
-            () = flushing.notified() => {}
-        }
-        assert!(querier.source.queries.lock().unwrap().is_empty(), "{sql}");
-        assert!(querier.demand.senders().borrow().is_empty(), "{sql}");
+    let (querier, flushing) = with_buffered_requests().await;
+    tokio::select! {
+        _ = querier.all_rows("SHOW TAG host VALUES FROM logs") => panic!("it did not wait"),
+        () = flushing.notified() => {}
     }
-}
-
-#[test]
-fn recent_results_expire_and_are_bounded() {
-    let (recent, now, complete) = (RecentResults::default(), Instant::now(), MissingShards::default());
-    let has = |sql| recent.get((sql, &[])).is_some();
-    let megabyte = vec![0; 1 << 20];
-    recent.insert(("slow", &[]), now - preflights::TTL, &[BODY], &complete);
-    recent.insert(("huge", &[]), now, &[megabyte.as_slice(); 5], &complete);
-    recent.insert(("first", &[]), now, &[BODY], &complete);
-    assert_eq!(["slow", "huge", "first"].map(has), [false, false, true]);
-    assert!(recent.get(("first", &[("max_result_rows", "1".to_owned())])).is_none());
-    for at in 0..40 {
-        recent.insert((&at.to_string(), &[]), Instant::now(), &[&megabyte], &complete);
-    }
-    assert_eq!(["first", "0", "39"].map(has), [false, false, true]);
+    assert!(querier.source.queries.lock().unwrap().is_empty());
+    assert!(querier.demand.senders().borrow().is_empty());
 }
 
 #[tokio::test]
@@ -290,7 +242,7 @@ async fn a_query_does_not_join_a_statement_that_has_run_for_long() {
     querier.config.timeout = Duration::from_secs(600);
     let _first = querier.submit("a", &LIMITS).unwrap();
     until("it runs", &|| querier.running() == 1).await;
-    tokio::time::sleep(preflights::TTL).await;
+    tokio::time::sleep(sharing::JOINABLE_DURATION).await;
     let _second = querier.submit("a", &LIMITS).unwrap();
     until("it waits for a slot of its own", &|| querier.waiting() == 1).await;
 }
@@ -369,46 +321,28 @@ async fn a_result_is_an_error_if_the_actor_fails_partway() {
 }
 
 #[tokio::test]
-async fn queries_share_the_lookup_of_a_name() {
-    const FILTERED: &str = "SELECT flow_id, request_resource FROM l7_flow_log WHERE auto_service_1 = 'shop'";
-    let querier =
-        querier(Some(Ok(b"[\"c0\", \"c1\"]\n[\"UInt8\", \"String\"]\n[0, \"[(13,7),(12,9)]\"]\n"))).await;
-    let start = Instant::now();
-    for _ in 0..5 {
-        querier.all_rows(FILTERED).await.unwrap();
-    }
-    let queries = querier.source.queries.lock().unwrap();
-    let count = |text: &str| queries.iter().filter(|(sql, _)| sql.contains(text)).count() as u64;
-    assert_eq!(count("WITH ([(13,7),(12,9)]) AS s0"), 5);
-    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / id_sets::NAME_TTL.as_secs());
-}
-
-#[tokio::test]
-async fn the_timeout_applies_to_all_statements_of_a_query_together() {
-    let mut querier = querier(Some(Ok(b"[\"a\",\"b\"]\n[\"UInt64\",\"String\"]\n[1,\"[7]\"]\n"))).await;
-    querier.config.timeout = Duration::from_secs(1);
-    *querier.source.latency.lock().unwrap() = Some(Duration::from_millis(800));
-    let lookups = "endpoint = 'a' AND request_domain = 'b' AND request_type = 'c' AND version = 'd'";
-    let result =
-        querier.all_rows(&format!("SELECT flow_id, request_resource FROM l7_flow_log WHERE {lookups}")).await;
-    assert!(matches!(result, Err(Error::TimedOut(_))), "{result:?}");
-}
-
-#[tokio::test]
 async fn every_statement_runs_under_limits() {
     let mut querier = querier(Some(Err(158))).await;
     (querier.config.timeout, querier.config.memory_bytes) = (Duration::from_secs(200), Some(8 << 30));
     querier.all_rows(SQL).await.unwrap_err();
     let queries = querier.source.queries.lock().unwrap();
-    // A trial, and the usual attempt.
-    for ((sql, settings), seconds) in queries[..2].iter().zip(["1", "200"]) {
-        assert!(sql.ends_with(rows::FORMAT) && !sql.contains("Sum(request)"), "{sql}");
-        let get = |name| settings.iter().find(|setting| setting.0 == name).map(|setting| setting.1.as_str());
-        assert_eq!(get("readonly"), Some("2"));
-        assert_eq!(get("max_execution_time"), Some(seconds));
-        assert_eq!(get("max_memory_usage"), Some("8589934592"));
-        assert!(get("max_result_rows").is_some() && get("max_result_bytes").is_some());
-    }
+    let (sql, settings) = &queries[0];
+    assert!(sql.ends_with(rows::FORMAT) && !sql.contains("Sum(request)"), "{sql}");
+    let get = |name| settings.iter().find(|setting| setting.0 == name).map(|setting| setting.1.as_str());
+    assert_eq!(get("readonly"), Some("2"));
+    assert_eq!(get("max_execution_time"), Some("200"));
+    assert_eq!(get("max_memory_usage"), Some("8589934592"));
+    assert!(get("max_result_rows").is_some() && get("max_result_bytes").is_some());
+}
+
+#[tokio::test]
+async fn the_timeout_applies_to_all_statements_of_a_query_together() {
+    let mut querier = querier(Some(Ok(BODY))).await;
+    querier.config.timeout = Duration::from_secs(1);
+    // Each of the two alone is within the timeout and its grace: the check of the pattern, and the query.
+    *querier.source.latency.lock().unwrap() = Some(Duration::from_secs(2));
+    let result = querier.all_rows("SELECT body, time FROM logs WHERE body REGEXP 'a+b'").await;
+    assert!(matches!(result, Err(Error::TimedOut(_))), "{result:?}");
 }
 
 #[tokio::test]

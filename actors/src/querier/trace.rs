@@ -35,7 +35,7 @@ use metaflow_otlp::ids;
 use metaflow_query::names::Names;
 use metaflow_query::selection::{Predicate, Selection, field};
 
-use super::{Error, Querier, QueryBackend, RESULT_BYTES_MAX};
+use super::{Error, Querier, QueryBackend};
 use keys::{Keys, ROWS_MAX};
 
 /// Maximum lookup rounds; each goes one process upstream and downstream. Requests with a trace ID need only
@@ -173,9 +173,14 @@ impl<S: QueryBackend> Querier<S> {
 
     async fn resolve_names(&self, rows: &mut [Row]) -> Result<(), Error> {
         let ids = names::ids(rows);
-        let mut found = Names::from_iter(ids.iter().copied());
-        self.look_up_names(&mut found, RESULT_BYTES_MAX).await?;
-        names::fill(rows, &ids.into_iter().map(|id| (id, found.get(id, None).to_owned())).collect());
+        let mut found = Names::default();
+        for statement in Names::key_statements(&ids) {
+            self.run(statement).await?.collect().await?.into_iter().for_each(|row| found.add_key(row));
+        }
+        for statement in found.resource_statements() {
+            self.run(statement).await?.collect().await?.into_iter().for_each(|row| found.add_resource(row));
+        }
+        names::fill(rows, &ids.into_iter().map(|id| (id, found.get(id).to_owned())).collect());
         Ok(())
     }
 

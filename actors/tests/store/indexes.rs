@@ -128,15 +128,13 @@ async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
         }
     }
     let key = store.rows("SELECT hex(sipHash128(toUInt64(7)))").await.unwrap().concat().concat();
-    let mut names = Names::from_iter([(10, 2), (11, 7)]);
-    check(&names.key_statements()[0].sql, &["10 | b | 2 | []", &format!("11 | {key} | 7 | []")]).await;
-    names.add_key((10, "b".to_owned(), 2, vec![]));
-    names.add_key((11, key.clone(), 7, vec![]));
-    check(
-        &names.resource_statements()[0].sql,
-        &["10 | b | 1 | ['web (v2) (us)']", &format!("11 | {key} | 1 | ['pod-7']")],
-    )
-    .await;
+    let keys = Names::key_statements(&[(10, 2), (11, 7)]);
+    check(&keys[0].sql, &["10 | b | 2 | ", &format!("11 | {key} | 7 | ")]).await;
+    let mut names = Names::default();
+    names.add_key((10, "b".to_owned(), 2, String::new()));
+    names.add_key((11, key.clone(), 7, String::new()));
+    let resources = names.resource_statements();
+    check(&resources[0].sql, &["10 | b | 1 | web (v2) (us)", &format!("11 | {key} | 1 | pod-7")]).await;
 
     let (plan, _) = run(&store, &statement("EXPLAIN SELECT pod_1 FROM l7_flow_log GROUP BY 1")).await;
     assert!(plan.iter().any(|line| line.contains("flow_log.l7_flow_log")), "{plan:?}");

@@ -37,5 +37,4 @@ mod slow;
 mod sql;
 mod stand_ins;
 mod summaries;
-mod trials;
 mod types;

@@ -3,7 +3,7 @@
 mod slow;
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Ids, Request, StoreState, compile, compile_with};
+use metaflow_query::{Compiled, Request, StoreState, compile, compile_with};
 use metaflow_schema::enums::{
     Kind,
     ObservationPoint::{self, ClientProcess, Rest, ServerProcess},
@@ -283,16 +283,9 @@ async fn service_and_time_filters_skip_other_rows() {
         let request =
             Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: false };
         let Ok(Compiled::Select(statement)) = compile(&query, &request) else { panic!("{query}") };
-        let mut limited = format!("{} SETTINGS max_rows_to_read = {}", statement.sql, ROWS / 5);
+        let limited = format!("{} SETTINGS max_rows_to_read = {}", statement.sql, ROWS / 5);
         let rows = store.rows(&limited).await.unwrap();
         assert_eq!(rows.len(), 1, "{query}");
-        // The same with the IDs from the querier's cache.
-        for set in &statement.id_sets {
-            let ids = store.rows(&set.lookup().sql).await.unwrap().concat();
-            set.inline(&Ids::parse(&ids[1]).unwrap(), &mut limited);
-        }
-        assert!(!limited.contains("'backend'"));
-        assert_eq!(store.rows(&limited).await.unwrap(), rows, "{query}");
     }
     engine.stop().await;
 }

@@ -5,7 +5,7 @@ mod lost_sources;
 
 use metaflow_actors::store::{RollupJob, Store};
 use metaflow_query::{
-    Compiled, Ids, Request, Statement, StoreState, compile_with,
+    Compiled, Request, Statement, StoreState, compile_with,
     rollup::{Progress, table_name},
 };
 use metaflow_quota::Principal;
@@ -93,25 +93,6 @@ async fn the_values_of_tags_are_listed_from_the_rollups() {
 }
 
 #[tokio::test]
-async fn names_without_ids_are_not_looked_up_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    insert_traffic(&store).await;
-    let progress = roll_up(&store, UNTIL).await.progress;
-    for (filter, expected) in [("auto_service = '10.0.0.5'", "3085"), ("pod != 'gone'", "18514")] {
-        let query = format!("SELECT Sum(request) FROM application WHERE {filter}");
-        let Statement { mut sql, id_sets, .. } = compiled(&query, Some(progress));
-        for set in id_sets {
-            let found = store.rows(&set.lookup().sql).await.unwrap().concat();
-            set.inline(&Ids::parse(&found[1]).unwrap(), &mut sql);
-        }
-        assert!(!sql.contains("flow_tag."), "{sql}");
-        assert_eq!(cell(&store, &sql).await, expected, "{filter}");
-    }
-    engine.stop().await;
-}
-
-#[tokio::test]
 async fn every_level_gives_the_answer_of_the_raw_rows() {
     const FIGURES: &str = "Sum(request), Sum(error), round(Avg(rrt), 3), Max(rrt), Percentile(rrt, 0.95), \
                            Percentile(rrt, 0.1), \
@@ -171,6 +152,9 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
     assert_eq!(count(&counts).await, [count(&counts[..6]).await, count(&counts[6..]).await].concat());
     // No request is missing, whether or not the job keeps up.
     let all = "SELECT Sum(request) FROM application";
+    for (filter, expected) in [("auto_service = '10.0.0.5'", "3085"), ("pod != 'gone'", "18514")] {
+        assert_eq!(query_result(&store, &format!("{all} WHERE {filter}")).await, [[expected]], "{filter}");
+    }
     assert_eq!(query_result(&store, all).await, [["18514"]]);
     let behind = compiled(all, Some(Progress { minutes_until: START + 600, ..Progress::default() }));
     assert_eq!(cell(&store, &behind.sql).await, "18514");

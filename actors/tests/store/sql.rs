@@ -2,7 +2,7 @@
 
 mod slow;
 
-use metaflow_actors::{querier::TRIAL_SETTINGS, store::Store};
+use metaflow_actors::store::Store;
 use metaflow_engine::regions;
 use metaflow_engine::supervisor::{Config, Engine, Peering};
 use metaflow_query::{
@@ -61,38 +61,6 @@ async fn check_cases(store: &Store, servers: Option<&Remote>, more: &[(&'static 
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-}
-
-/// Where the querier adds the names itself, it must return the types and rows of the full statement.
-async fn check_encoded_cases(store: &Store) {
-    let queries =
-        CASES.split("\n\n").filter(|it| !it.starts_with('#')).filter_map(|it| it.split("\n=> ").next());
-    let mut checked = 0;
-    for query in queries {
-        let Statement { sql, encoded: Some(encoded), .. } = statement(query, false) else { continue };
-        // The querier would hide a failure by running the full statement.
-        run(store, &encoded.sql, &[]).await.unwrap();
-        let sql = format!("{sql} FORMAT JSONCompactEachRowWithNamesAndTypes");
-        let body = store.query(&sql, &[], 1 << 20).await.unwrap();
-        let lines = serde_json::Deserializer::from_slice(&body).into_iter::<serde_json::Value>();
-        let expected = Vec::from_iter(lines.skip(1).map(Result::unwrap));
-        let (_supervisor, querier) = kit::querier(store.clone()).await;
-        let mut rows = querier.query::<serde_json::Value>(query, &REQUEST).await.unwrap();
-        let types = rows.columns.iter().map(|it| it.value_type.clone()).collect();
-        assert_eq!([vec![types], rows.collect().await.unwrap()].concat(), expected, "{query}");
-        checked += 1;
-    }
-    assert!(checked > 0);
-}
-
-#[tokio::test]
-async fn trials_and_encoded_statements_return_the_expected_rows() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    fill(&store).await;
-    check_cases(&store, None, &TRIAL_SETTINGS).await;
-    check_encoded_cases(&store).await;
-    engine.stop().await;
 }
 
 #[tokio::test]
@@ -196,6 +164,31 @@ async fn allowed_functions_exist_and_mistakes_are_the_clients() {
         let code = message.split("Code: ").nth(1).and_then(|rest| rest.split('.').next()?.parse().ok());
         let error = Error::from_engine(code.unwrap(), &message).unwrap_or_else(|| panic!("{message}"));
         assert!(!error.message.contains("flow_log."), "{error}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn no_setting_of_a_server_makes_a_limit_cut_a_result_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let values = format!("toDateTime({NEW_YEAR}), number FROM numbers(100000)");
+    store.rows(&format!("INSERT INTO telemetry.logs (time, pod_id) SELECT {values}")).await.unwrap();
+    for (limit, mode, rows) in [
+        ("max_rows_to_read", "read_overflow_mode", "SELECT pod_id FROM telemetry.logs"),
+        ("max_rows_to_group_by", "group_by_overflow_mode", "SELECT pod_id FROM telemetry.logs GROUP BY 1"),
+        ("max_rows_in_distinct", "distinct_overflow_mode", "SELECT DISTINCT pod_id FROM telemetry.logs"),
+    ] {
+        // As a profile would set them.
+        let settings = [(limit, "10".to_owned()), (mode, "break".to_owned())];
+        let result = store.query(&format!("SELECT sum(pod_id) FROM ({rows})"), &settings, 1 << 10).await;
+        assert!(
+            result
+                .as_ref()
+                .is_err_and(|it| it.to_string().contains("TOO_MANY_ROWS")
+                    || it.to_string().contains("SET_SIZE_LIMIT")),
+            "{mode}: {result:?}"
+        );
     }
     engine.stop().await;
 }

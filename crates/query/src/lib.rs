@@ -15,10 +15,8 @@
 
 mod clock;
 pub mod deletion;
-pub mod encoded;
 mod error;
 mod functions;
-mod id_set;
 pub mod language;
 pub mod names;
 pub mod patterns;
@@ -36,7 +34,6 @@ use metaflow_schema::retention::Retention;
 
 use clock::Clock;
 pub use error::{Error, Position};
-pub use id_set::{IdSet, Ids};
 pub use plan::latest::{Look, Narrowed};
 pub use preflight::{Preflight, PreflightResults};
 pub use render::Regexes;
@@ -108,8 +105,6 @@ pub struct Statement {
     pub notes: Vec<String>,
     /// To be validated before the statement runs.
     pub regexes: Regexes,
-    /// Subqueries that the caller may replace with cached results.
-    pub id_sets: Vec<IdSet>,
     /// Queries whose results, in [`StoreState::preflights`], would make the statement cheaper.
     pub preflights: Vec<Preflight>,
     /// Which rollups and raw tables counted rows come from, for `EXPLAIN`.
@@ -125,8 +120,6 @@ pub struct Statement {
     pub dropped: Option<String>,
     /// Set if it lists the latest rows from only a part of its range; see [`StoreState::look`].
     pub narrowed: Option<Narrowed>,
-    /// A cheaper form that leaves the names to the caller. It has the same `id_sets`.
-    pub encoded: Option<Box<encoded::Encoded>>,
 }
 
 /// A column of a query result.
@@ -179,7 +172,7 @@ impl Limits {
             // With `readonly = 1`, ClickHouse would reject the other settings in this list.
             ("readonly", if self.readonly { "2" } else { "0" }.to_owned()),
             ("max_result_rows", self.rows.to_string()),
-            // Leaves room for inlined IDs.
+            // Leaves room for the copies in a distributed statement.
             ("max_query_size", (4 << 20).to_string()),
         ]
     }
@@ -194,7 +187,6 @@ impl Statement {
             limits,
             notes: vec![],
             regexes: Regexes::default(),
-            id_sets: vec![],
             preflights: vec![],
             reads: vec![],
             freshness: None,
@@ -202,7 +194,6 @@ impl Statement {
             retained: rollup::Retained::default(),
             dropped: None,
             narrowed: None,
-            encoded: None,
         }
     }
 

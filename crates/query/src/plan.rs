@@ -13,7 +13,6 @@ mod budget;
 mod compute;
 mod counting;
 mod derived;
-mod encoded;
 mod failures;
 mod filter;
 pub(crate) mod latest;
@@ -109,7 +108,7 @@ fn compile(selection: &Selection, request: &Request<'_>, clock: &Clock) -> Resul
         })
         .collect();
     let statement = budget.finish(select::statement(&plan), columns, plan.limit)?;
-    Ok(Statement { notes, encoded: encoded::encode(plan, &budget), ..statement })
+    Ok(Statement { notes, ..statement })
 }
 
 /// The table that a selection without columns reads, and a query for an expression on each of its rows.

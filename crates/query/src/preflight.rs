@@ -8,7 +8,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use crate::{IdSet, ResultColumn, Statement, render::counting::open::choice};
+use crate::{ResultColumn, Statement, render::counting::open::choice};
 
 /// Longer results are not used. This is enough for the sides of 8,000 servers and links.
 pub(crate) const RESULT_BYTES_MAX: usize = 192 << 10;
@@ -17,7 +17,6 @@ pub(crate) const RESULT_BYTES_MAX: usize = 192 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Preflight {
     pub(crate) sql: String,
-    pub(crate) id_sets: Vec<IdSet>,
     pub(crate) returns: Returns,
 }
 
@@ -34,8 +33,7 @@ pub type PreflightResults = HashMap<Preflight, Arc<str>>;
 
 impl Preflight {
     pub fn statement(&self) -> Statement {
-        let statement = Statement::new(self.sql.clone(), ResultColumn::tags(&["result"]), 1);
-        Statement { id_sets: self.id_sets.clone(), ..statement }
+        Statement::new(self.sql.clone(), ResultColumn::tags(&["result"]), 1)
     }
 
     /// Whether its string grows with the fleet, so that [`Self::result`] can take a fraction of a second.

@@ -24,16 +24,16 @@ use std::fmt::Write as _;
 use metaflow_schema::{Table, epochs::UsedSince};
 
 pub(crate) use lookups::{
-    Lookup, attribute_text, dictionary_entries, has_attributes, has_name, id_rows, id_set, json_text,
-    matches_name, may_be_short_lived, possible_kinds, resources, source_of,
+    Lookup, attribute_text, dictionary_entries, has_attributes, has_name, id_set, json_text, matches_name,
+    may_be_short_lived, possible_kinds, resources, search, source_of,
 };
 pub use regexes::Regexes;
 use registry::position;
-pub(crate) use registry::{Aggregate, Registry, Total};
+pub(crate) use registry::{Aggregate, Registry};
 
 /// Maximum statement length, apart from lists of names, which cost ClickHouse next to nothing to plan.
 pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;
-/// The same with those lists. It leaves room for inlined IDs within `max_query_size`.
+/// The same with those lists. It leaves room to distribute the statement within `max_query_size`.
 pub(crate) const STATEMENT_BYTES_MAX: usize = 7 << 19;
 /// Shorter lists of IDs are cheap in any form.
 const PACKED_IDS_MIN: usize = 100;
@@ -71,7 +71,7 @@ pub(crate) enum Sql {
     Infix(&'static str, Vec<Sql>),
     Not(Box<Sql>),
     In(Box<Sql>, Vec<Sql>),
-    /// Whether an ID or a (kind, ID) pair is among some [`id_rows`].
+    /// Whether an ID or a (kind, ID) pair is among the results of a [`search`].
     InDictionary {
         subject: Box<Sql>,
         ids: String,

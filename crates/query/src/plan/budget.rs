@@ -13,13 +13,10 @@ use std::{
 use metaflow_schema::retention::Signal;
 
 use crate::{
-    Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
-    id_set::Form,
+    Error, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
     preflight::Returns,
     re2::{compiled_size, disambiguate},
-    render::{
-        SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, counting::Seconds, id_rows, id_set, text, with_constants,
-    },
+    render::{SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, counting::Seconds, id_set, with_constants},
     rollup::{Freshness, Retained, hull},
 };
 
@@ -28,9 +25,7 @@ const NODES_MAX: usize = 100_000;
 /// RE2 instructions of all patterns together. ClickHouse compiles patterns without checking for timeouts or
 /// cancellation, and needs a fraction of a second for this many.
 const REGEX_SIZE_MAX: usize = 200_000;
-/// ID sets that a caller may look up separately, each with a statement of its own.
-const ID_SETS_MAX: usize = 8;
-/// The same for a round of preflights. Each range of raw rows has up to six.
+/// Preflights in one round. Each range of raw rows has up to six.
 const PREFLIGHTS_MAX: usize = 24;
 /// Patterns that only help an index. ClickHouse analyzes each, and tests it against every block.
 const SPELLINGS_MAX: usize = 200;
@@ -47,7 +42,6 @@ pub(crate) struct Budget {
     spellings: Cell<usize>,
     regexes: RefCell<Regexes>,
     constants: RefCell<Vec<String>>,
-    id_sets: RefCell<Vec<IdSet>>,
     preflights: RefCell<Vec<Preflight>>,
     reads: RefCell<Vec<String>>,
     freshness: RefCell<Option<Freshness>>,
@@ -112,31 +106,7 @@ impl Budget {
     /// Records a constant that is an array of the IDs, or (kind, ID) pairs, whose dictionary rows satisfy a
     /// condition.
     pub(crate) fn id_set(&self, pairs: bool, condition: &Sql) -> Sql {
-        let subquery = id_set(pairs, condition);
-        let form = Form::Names { condition: text(condition) };
-        self.add_id_set(IdSet { sql: subquery.clone(), pairs, form });
-        Sql::Constant(self.constant(subquery))
-    }
-
-    /// The condition that an ID, or a (kind, ID) pair, is among the dictionary rows of some `kinds` that
-    /// satisfy a condition. Those may be millions, which are too many for an array.
-    pub(crate) fn search(&self, subject: Sql, kinds: &Sql, condition: &Sql) -> Sql {
-        let pairs = matches!(subject, Sql::Tuple(_));
-        let (ids, form) = (id_rows(pairs, condition), Form::Search { kinds: text(kinds) });
-        self.add_id_set(IdSet { sql: ids.clone(), pairs, form });
-        Sql::InDictionary { subject: Box::new(subject), ids }
-    }
-
-    fn add_id_set(&self, set: IdSet) {
-        let mut id_sets = self.id_sets.borrow_mut();
-        if id_sets.len() < ID_SETS_MAX && !id_sets.contains(&set) {
-            id_sets.push(set);
-        }
-    }
-
-    /// The ID sets that a statement contains.
-    fn id_sets_of(&self, sql: &str) -> Vec<IdSet> {
-        self.id_sets.borrow().iter().filter(|set| sql.contains(&set.sql)).cloned().collect()
+        Sql::Constant(self.constant(id_set(pairs, condition)))
     }
 
     /// The result of a preflight, or `None` after recording that the statement could use it. `filter` is
@@ -159,7 +129,7 @@ impl Budget {
             }
         });
         let sql = with_constants(used.into_iter(), sql);
-        let preflight = Preflight { id_sets: self.id_sets_of(&sql), sql, returns };
+        let preflight = Preflight { sql, returns };
         let (result, mut wanted) = (store.preflights.get(&preflight), self.preflights.borrow_mut());
         if result.is_none() && wanted.len() < PREFLIGHTS_MAX && !wanted.contains(&preflight) {
             wanted.push(preflight);
@@ -223,7 +193,7 @@ impl Budget {
         rows: u64,
     ) -> Result<Statement, Error> {
         let sql = self.with_constants(sql)?;
-        let (regexes, id_sets) = (self.regexes.take(), self.id_sets_of(&sql));
+        let regexes = self.regexes.take();
         let (reads, freshness) = (self.reads.take(), self.freshness.take());
         let (preflights, seconds) = (self.preflights.take(), self.seconds.take());
         let dropped = self.dropped.get().map(|(until, signal)| {
@@ -232,7 +202,6 @@ impl Budget {
         });
         Ok(Statement {
             regexes,
-            id_sets,
             preflights,
             reads,
             freshness,

@@ -127,7 +127,7 @@ fn count_rows(table: &Table, seconds: [i64; 2]) -> Option<Preflight> {
         "SELECT toString(count()) FROM {} WHERE {key} >= toDateTime({first}) AND {key} <= toDateTime({last})",
         name(table)
     );
-    Some(Preflight { sql, id_sets: vec![], returns: Returns::Result })
+    Some(Preflight { sql, returns: Returns::Result })
 }
 
 #[cfg(test)]

@@ -12,7 +12,6 @@ use super::{
     budget::Budget,
     compute::TimeUnit,
     derived::{self, Inputs},
-    encoded::encode,
     has_field, range,
 };
 use crate::{
@@ -22,7 +21,7 @@ use crate::{
     render::{
         Sql,
         derived::{COLUMNS_MAX, alias, set_operation},
-        select::{self, Output, Plan},
+        select::{self, Output},
     },
     selection::{
         Column, Expr, ExprKind, Literal, Predicate, Selection,
@@ -73,12 +72,7 @@ impl<'a> Composer<'a> {
     /// Also returns the number in the first column's alias.
     pub(crate) fn aliased_statement(&self, query: Query, rows: u64) -> Result<(Statement, usize), Error> {
         let names: Vec<String> = query.columns().iter().map(|column| column.name.clone()).collect();
-        let (Subquery { sql, columns, first_alias }, plan) = match query {
-            Query::Table(selection) if !self.is_explained => {
-                self.table(*selection, Usage::default()).map(|(subquery, plan)| (subquery, Some(plan)))?
-            }
-            query => (self.subquery(query)?, None),
-        };
+        let Subquery { sql, columns, first_alias } = self.subquery(query)?;
         let column = |(name, output): (String, Output)| {
             let unit = match output.time_unit() {
                 Some(TimeUnit::Micros) => ResultColumn::UNIX_MICROS.to_owned(),
@@ -91,13 +85,12 @@ impl<'a> Composer<'a> {
         };
         let columns = names.into_iter().zip(columns).map(column).collect();
         let statement = self.budget.borrow().finish(sql, columns, rows)?;
-        let encoded = plan.and_then(|plan| encode(plan, &self.budget.borrow()));
-        Ok((Statement { notes: self.notes.take(), encoded, ..statement }, first_alias))
+        Ok((Statement { notes: self.notes.take(), ..statement }, first_alias))
     }
 
     fn plan(&self, query: Query, usage: Usage<'_>) -> Result<Subquery, Error> {
         let planned = match query {
-            Query::Table(selection) => self.table(*selection, usage)?.0,
+            Query::Table(selection) => self.table(*selection, usage)?,
             Query::Derived(derived) => self.derived(derived, usage)?,
             Query::Set(left, operator, right) => {
                 let usage = Usage { columns: None, ..usage };
@@ -112,7 +105,7 @@ impl<'a> Composer<'a> {
         Ok(planned)
     }
 
-    fn table(&self, mut selection: Selection, usage: Usage<'_>) -> Result<(Subquery, Plan), Error> {
+    fn table(&self, mut selection: Selection, usage: Usage<'_>) -> Result<Subquery, Error> {
         if !selection.distinct && !selection.is_grouped() {
             let family = range::source(&selection.table, self.request)?.family;
             let is_plain = |value: &Expr| value.as_field().is_some_and(|name| has_field(family, &name.text));
@@ -124,7 +117,7 @@ impl<'a> Composer<'a> {
         plan.registry.omits_names = self.is_explained;
         notes.into_iter().for_each(|note| self.note(note));
         let (sql, columns) = (select::statement(&plan), aliased(&plan.outputs, 0));
-        Ok((Subquery { sql, columns, first_alias: 0 }, plan))
+        Ok(Subquery { sql, columns, first_alias: 0 })
     }
 
     fn derived(&self, mut query: Box<Derived>, usage: Usage<'_>) -> Result<Subquery, Error> {

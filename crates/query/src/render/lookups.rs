@@ -27,12 +27,12 @@ pub(crate) fn source_of(kind: Kind) -> &'static str {
 
 impl Lookup {
     /// Whether the result may be in [`RESOURCES`].
-    pub(crate) fn has_keys(&self) -> bool {
+    fn has_keys(&self) -> bool {
         let Sql::Integer(number) = self.kind else { return true };
         u8::try_from(number).ok().and_then(Kind::from_number).is_none_or(Kind::has_keys)
     }
 
-    pub(crate) fn packed_id(&self) -> Sql {
+    fn packed_id(&self) -> Sql {
         packed(&self.kind, &self.id)
     }
 
@@ -130,29 +130,26 @@ pub(crate) fn id_set(pairs: bool, condition: &Sql) -> String {
     format!("SELECT groupArray({element}) FROM {DICTIONARY} WHERE {}", text(condition))
 }
 
-/// Like [`id_set`], with a row for each.
-pub(crate) fn id_rows(pairs: bool, condition: &Sql) -> String {
-    format!("SELECT {} FROM {DICTIONARY} WHERE {}", if pairs { "kind, id" } else { "id" }, text(condition))
+/// The condition that an ID, or a (kind, ID) pair, is among the dictionary rows that satisfy a condition.
+/// Those may be millions, which are too many for an [`id_set`].
+pub(crate) fn search(subject: Sql, condition: &Sql) -> Sql {
+    let columns = if matches!(subject, Sql::Tuple(_)) { "kind, id" } else { "id" };
+    let ids = format!("SELECT {columns} FROM {DICTIONARY} WHERE {}", text(condition));
+    Sql::InDictionary { subject: Box::new(subject), ids }
 }
 
 /// A statement for the [`crate::names::NameRow`]s of the dictionary that satisfy a condition.
 pub(crate) fn dictionary_entries(condition: &Sql) -> String {
-    format!(
-        "SELECT kind, name, id, emptyArrayString() FROM {DICTIONARY} WHERE {} {BY_PRIMARY_KEY}",
-        text(condition)
-    )
+    format!("SELECT kind, name, id, '' FROM {DICTIONARY} WHERE {} {BY_PRIMARY_KEY}", text(condition))
 }
 
-/// The same for resources, or only for those that have changed lately.
-pub(crate) fn resources<'a>(
-    attributes: impl Iterator<Item = &'a String>,
-    condition: &Sql,
-    is_recent: bool,
-) -> String {
-    let end = if is_recent { &format!("AND {}", names::IS_RECENT) } else { BY_PRIMARY_KEY };
-    let shown = Sql::Rendered(format!("if(name = '', key, {})", names::display_name()));
-    let values = Sql::Array([shown].into_iter().chain(attributes.map(|it| attribute_text(it))).collect());
-    format!("SELECT kind, key, version, {} FROM {RESOURCES} WHERE ({}) {end}", text(&values), text(condition))
+/// The same for resources.
+pub(crate) fn resources(condition: &Sql) -> String {
+    let shown = format!("if(name = '', key, {})", names::display_name());
+    format!(
+        "SELECT kind, key, version, {shown} FROM {RESOURCES} WHERE ({}) {BY_PRIMARY_KEY}",
+        text(condition)
+    )
 }
 
 impl Writer<'_> {

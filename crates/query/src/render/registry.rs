@@ -74,15 +74,6 @@ impl Total {
             Self::Max => "max",
         }
     }
-
-    /// `None` on overflow.
-    pub(crate) fn merge(self, one: u64, other: u64) -> Option<u64> {
-        match self {
-            Self::Sum => one.checked_add(other),
-            Self::Min => Some(one.min(other)),
-            Self::Max => Some(one.max(other)),
-        }
-    }
 }
 
 impl Registry {
@@ -105,11 +96,6 @@ impl Registry {
         let lookup = Lookup { kind, id, attribute };
         position(&mut self.lookups, lookup.clone());
         Sql::Lookup(Box::new(lookup))
-    }
-
-    /// Removes the lookups, if there are any and no aggregate needs them.
-    pub(crate) fn take_lookups(&mut self) -> bool {
-        !self.aggregates_groups && !std::mem::take(&mut self.lookups).is_empty()
     }
 
     pub(crate) fn aggregate(&mut self, aggregate: Aggregate) -> Sql {

@@ -81,14 +81,6 @@ pub(crate) fn statement(plan: &Plan) -> String {
     out.out
 }
 
-/// Renders a plan without names or `HAVING`, with a row for each group of IDs.
-pub(crate) fn unmerged(plan: &Plan) -> String {
-    let mut out = shared(plan);
-    out.order(plan, true);
-    out.limit(plan.limit, plan.offset);
-    out.out
-}
-
 /// Whether to sort and limit before resolving names. This applies to row listings that are not ordered by a
 /// name.
 fn limits_before_lookup(plan: &Plan) -> bool {

@@ -18,7 +18,7 @@ use crate::{
     clock::Clock,
     error::clip,
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
-    render::{Sql, attribute_text, has_name, matches_name, may_be_short_lived, possible_kinds},
+    render::{Sql, attribute_text, has_name, matches_name, may_be_short_lived, possible_kinds, search},
     selection::{Expr, ExprKind, Literal, Operator, Relation},
 };
 
@@ -263,19 +263,19 @@ impl<'a> Comparison<'a> {
     fn on_name(&self, column: &'static str, kind: Kind) -> Result<Sql, Error> {
         let on_kind = tag::is_kind(Sql::Column("kind"), kind);
         let condition = if kind.has_keys() {
-            self.on_resource_name(on_kind.clone(), SHORT_LIVED_KINDS.contains(&kind))?
+            self.on_resource_name(on_kind, SHORT_LIVED_KINDS.contains(&kind))?
         } else {
-            Sql::all(vec![on_kind.clone(), self.on_text(Sql::Column("name"))?])
+            Sql::all(vec![on_kind, self.on_text(Sql::Column("name"))?])
         };
-        let named = self.in_dictionary(Sql::Column(column), &on_kind, &condition);
+        let named = self.in_dictionary(Sql::Column(column), &condition);
         // ID 0 means unset. Its name is the empty string, which is not in the dictionary.
         self.or_empty(named, Sql::Column(column).equals(Sql::Integer(0)))
     }
 
     /// Whether an ID, or a (kind, ID) pair, is among those that satisfy a condition.
-    fn in_dictionary(&self, subject: Sql, kinds: &Sql, condition: &Sql) -> Sql {
+    fn in_dictionary(&self, subject: Sql, condition: &Sql) -> Sql {
         if self.operator != Operator::Equal {
-            return self.budget.search(subject, kinds, condition);
+            return search(subject, condition);
         }
         self.budget.reserve_names(&self.plain_strings());
         let ids = self.budget.id_set(matches!(subject, Sql::Tuple(_)), condition);
@@ -328,10 +328,9 @@ impl<'a> Comparison<'a> {
     }
 
     pub(crate) fn on_attribute(&self, owner: &Owner, attribute: &str) -> Result<Sql, Error> {
-        let kinds = owner.is_kind();
         let condition =
             owner.with_attributes(&self.on_text_or_number(attribute_text(attribute))?, self.used_since);
-        let named = self.budget.search(owner.subject(), &kinds, &condition);
+        let named = search(owner.subject(), &condition);
         if self.orders_numbers() {
             return Ok(named);
         }
@@ -346,8 +345,8 @@ impl<'a> Comparison<'a> {
     ) -> Result<Sql, Error> {
         let subject = Sql::Tuple(vec![Sql::Column(kind), Sql::Column(id)]);
         let kinds = possible_kinds(&Sql::Column(kind));
-        let is_named = self.on_resource_name(kinds.clone(), may_be_short_lived(&Sql::Column(kind)))?;
-        let mut conditions = vec![self.in_dictionary(subject, &kinds, &is_named)];
+        let is_named = self.on_resource_name(kinds, may_be_short_lived(&Sql::Column(kind)))?;
+        let mut conditions = vec![self.in_dictionary(subject, &is_named)];
         let is_in_no_address = |letter: char| letter.is_ascii_alphabetic() && !letter.is_ascii_hexdigit();
         let by_address = match self.operator {
             Operator::Equal => {

@@ -11,7 +11,6 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Sink, SinkExt as _, StreamExt as _, future};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use metaflow_actors::querier::Querier;
 use metaflow_logql::api::Tail;
 use metaflow_query::language::Parameters;
 use ring::digest;
@@ -123,11 +122,7 @@ async fn follow(sink: &mut (impl Sink<Message> + Unpin), services: &Services, mu
         };
         let mut reason = "the node is starting".to_owned();
         let explain = |failure: &Failure| reason = classify(failure).3;
-        let run = async |querier| {
-            evaluate(services, Querier::without_shared_searches(querier), None, poll)
-                .await
-                .inspect_err(explain)
-        };
+        let run = async |querier| evaluate(services, querier, None, poll).await.inspect_err(explain);
         let Ok(((polled, mut update), partial)) = api::with_querier_or(services, refused_as_text, run).await
         else {
             return reason;
