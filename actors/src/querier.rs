@@ -15,10 +15,8 @@ mod blocks;
 mod diagnosis;
 mod export;
 pub mod flame;
-mod lookup_cache;
 mod patterns;
 mod planning;
-mod preflights;
 mod rows;
 mod scheduler;
 mod sharing;
@@ -32,10 +30,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use metaflow_query::{
-    Limits, Regexes, Request, Selection, Statement,
-    rollup::{Freshness, Progress},
-};
+use metaflow_query::{Limits, Regexes, Request, Selection, Statement, StoreView, rollup::Freshness};
 use metaflow_quota::Principal;
 use metaflow_schema::retention::Retention;
 use serde::de::DeserializeOwned;
@@ -130,24 +125,19 @@ pub trait QueryBackend: Send + Sync + 'static {
         false
     }
 
-    /// Whether those are all in one region.
-    fn is_one_region(&self) -> bool {
-        true
+    /// See [`Store::known_view`].
+    fn known_view(&self) -> StoreView {
+        StoreView { is_one_region: true, ..StoreView::default() }
     }
 
-    /// How far the rollups reach; see [`Store::rollup_progress`].
-    fn rollup_progress(&self) -> impl Future<Output = Option<Progress>> + Send {
-        async { None }
+    /// See [`Store::current_view`].
+    fn current_view(&self, _until: u32) -> impl Future<Output = StoreView> + Send {
+        async { self.known_view() }
     }
 
     /// The shards that statements would read completely now.
     fn reachable_shards(&self) -> Vec<String> {
         vec![]
-    }
-
-    /// The last result of [`Self::rollup_progress`].
-    fn known_rollup_progress(&self) -> Option<Progress> {
-        None
     }
 }
 
@@ -181,23 +171,17 @@ impl QueryBackend for Store {
         Self::is_distributed(self)
     }
 
-    fn is_one_region(&self) -> bool {
-        let topology = self.topology();
-        topology.region_shards() == topology.shards()
-    }
-
     fn reachable_shards(&self) -> Vec<String> {
         let (topology, missing) = (self.topology(), self.topology().missing_shards());
         topology.shards().iter().map(ToString::to_string).filter(|name| !missing.contains(name)).collect()
     }
 
-    async fn rollup_progress(&self) -> Option<Progress> {
-        // Raw rows cover less time than rollups, so a result that must do without them needs the warning.
-        self.rollup_progress_or(Some(Progress::default())).await
+    fn known_view(&self) -> StoreView {
+        Self::known_view(self)
     }
 
-    fn known_rollup_progress(&self) -> Option<Progress> {
-        Self::known_rollup_progress(self)
+    async fn current_view(&self, until: u32) -> StoreView {
+        Self::current_view(self, until).await
     }
 
     fn select<'a>(
@@ -272,14 +256,10 @@ pub struct Querier<S> {
     config: Config,
     admission: Arc<Admission>,
     ticket: Arc<Ticket>,
-    /// `None` for a handle that was not admitted for one query.
-    arrival: Option<Instant>,
     /// If set, it applies to all statements together. Otherwise each has the whole timeout.
     deadline: Option<Instant>,
     demand: Demand,
     flush_names: BeforeInsert,
-    /// By [`Workload`], so that readers cannot fill that of the rules.
-    preflight_caches: Arc<[preflights::Cache; 2]>,
     workload: Workload,
     missing: MissingShards,
     /// What the results since [`Querier::recording`] are subject to.
@@ -295,11 +275,9 @@ impl<S> Clone for Querier<S> {
             config: self.config.clone(),
             admission: Arc::clone(&self.admission),
             ticket: Arc::clone(&self.ticket),
-            arrival: self.arrival,
             deadline: self.deadline,
             demand: self.demand.clone(),
             flush_names: Arc::clone(&self.flush_names),
-            preflight_caches: Arc::clone(&self.preflight_caches),
             workload: self.workload,
             missing: self.missing.clone(),
             freshness: Arc::clone(&self.freshness),
@@ -328,12 +306,10 @@ impl<S: QueryBackend> Querier<S> {
             source: Arc::new(source),
             admission: Arc::new(Admission::new(&config)),
             ticket: Ticket::new(0, Principal::system()),
-            arrival: None,
             deadline: None,
             config,
             demand,
             flush_names,
-            preflight_caches: Arc::new([(); 2].map(|()| preflights::Cache::new())),
             workload: Workload::Interactive,
             missing: MissingShards::default(),
             freshness: Arc::default(),
@@ -367,7 +343,9 @@ impl<S: QueryBackend> Querier<S> {
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
         let request = Request { is_distributed: self.source.is_distributed(), ..request_at(now_seconds) };
-        self.plan_and_run(move |store| selection.compile_with(&request, store), |it| self.run(it)).await
+        let needs = self.needs(&selection.table, now_seconds);
+        self.plan_and_run(&needs, move |store| selection.compile_with(&request, store), |it| self.run(it))
+            .await
     }
 
     /// Runs a selection and collects its rows.

@@ -169,7 +169,7 @@ struct Shared {
     /// When each server started, in Unix seconds.
     starts: std::sync::Mutex<HashMap<Option<String>, i64>>,
     topology: watch::Sender<Arc<Topology>>,
-    rollups: rollup::CachedProgress,
+    rollups: rollup::State,
     resource_copies: resources::Copies,
     health: health::Health,
     checkpoints: checkpoints::Checkpoints,
@@ -209,7 +209,7 @@ impl Store {
                 process,
                 starts: std::sync::Mutex::default(),
                 topology: watch::Sender::default(),
-                rollups: rollup::CachedProgress::default(),
+                rollups: rollup::State::default(),
                 resource_copies: resources::Copies::default(),
                 health: health::Health::default(),
                 checkpoints: checkpoints::Checkpoints::default(),

@@ -78,7 +78,7 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// Runs `work` on a blocking thread. Also returns the reasons why it may have read incomplete data.
     fn read<T: Send + 'static>(
         &self,
-        reader: Reader,
+        principal: Principal,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> impl Future<Output = Result<(T, Caveats), String>> + Send;
 
@@ -88,19 +88,12 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// `time` is in Unix seconds. Each series has one sample.
     fn sql(
         &self,
-        reader: Reader,
+        principal: Principal,
         query: &str,
         time: u32,
     ) -> impl Future<Output = Result<(Vec<Series>, Caveats), String>> + Send;
 
     fn querier(&self) -> Result<Querier<Store>, String>;
-}
-
-/// Who runs a rule's query.
-pub(crate) struct Reader {
-    pub(crate) principal: Principal,
-    /// When its group's evaluation started. The group's rules share what is looked up from then on.
-    pub(crate) started: Instant,
 }
 
 /// What this node's runners report.

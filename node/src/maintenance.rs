@@ -33,7 +33,7 @@ const ABSENCE_UPTIME: Duration = Duration::from_secs(3_600);
 /// Clones share the status.
 #[derive(Clone)]
 pub(crate) struct Maintenance {
-    store: Store,
+    pub(crate) store: Store,
     disk: Disk,
     node_id: u16,
     config: config::Retention,
@@ -62,6 +62,7 @@ pub(crate) struct Status {
 pub(crate) enum Step {
     Retention,
     Rollup,
+    OpenMinutes,
     Space,
     Summaries,
 }

@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
@@ -106,24 +105,12 @@ impl<S: QueryBackend> Querier<S> {
         let ticket = Ticket::new(registry.last_id, principal);
         ticket.set_text(text);
         registry.tickets.push(Arc::downgrade(&ticket));
-        Self { arrival: Some(ticket.started), ticket, ..self.clone() }
+        Self { ticket, ..self.clone() }
     }
 
     /// A handle for one evaluation of a rule, which never waits for interactive queries.
     pub fn for_rule(&self, principal: Principal) -> Self {
         Self { workload: Workload::Rules, ..self.admit(principal, "a rule") }
-    }
-
-    /// A handle for a query that has been due since `arrival`, such as a later rule of a group. It shares the
-    /// lookups that have started since then.
-    pub fn arrived_at(self, arrival: Instant) -> Self {
-        Self { arrival: Some(arrival), ..self }
-    }
-
-    /// From the query's arrival, up to which it must see all stored rows, until now.
-    pub(super) fn since_arrival(&self) -> Range<Instant> {
-        let now = Instant::now();
-        self.arrival.unwrap_or(now)..now
     }
 
     pub fn ticket(&self) -> Arc<Ticket> {

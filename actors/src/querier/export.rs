@@ -1,6 +1,6 @@
 //! Runs statements whose results ClickHouse encodes for other tools.
 
-use metaflow_query::{Export, Format, Preflight, Statement};
+use metaflow_query::{Export, Format, Statement};
 
 use super::{Error, Querier, QueryBackend, RESULT_BYTES_MAX, planning::Planned};
 
@@ -16,9 +16,10 @@ pub struct Exported {
 impl<S: QueryBackend> Querier<S> {
     pub async fn export(&self, export: Export, now_seconds: u32) -> Result<Exported, Error> {
         let is_distributed = self.source.is_distributed();
+        let needs = self.needs(&format!("{} {:?}", export.sql, export.parameters), now_seconds);
         let compile = move |store| export.compile(now_seconds, is_distributed, store);
         let querier = self.for_one_query();
-        querier.plan_and_run(compile, |(statement, format)| querier.encode(statement, format)).await
+        querier.plan_and_run(&needs, compile, |(statement, format)| querier.encode(statement, format)).await
     }
 
     async fn encode(&self, statement: Statement, format: Format) -> Result<Exported, Error> {
@@ -31,9 +32,5 @@ impl<S: QueryBackend> Querier<S> {
 impl Planned for (Statement, Format) {
     fn reads_rollups(&self) -> bool {
         self.0.reads_rollups()
-    }
-
-    fn preflights(&self) -> &[Preflight] {
-        self.0.preflights()
     }
 }

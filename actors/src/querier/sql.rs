@@ -1,6 +1,6 @@
 //! Runs SQL queries. A list of the latest rows may take several attempts; see [`Look`].
 
-use metaflow_query::{Compiled, Look, Request, StoreState};
+use metaflow_query::{Compiled, Look, Options, Request};
 use serde::de::DeserializeOwned;
 
 use super::{Error, Querier, QueryBackend, Rows, Workload};
@@ -18,20 +18,20 @@ impl<S: QueryBackend> Querier<S> {
         let is_rule = self.workload == Workload::Rules;
         // For a rule, the added lower bound would also cut off the rows after its evaluation time.
         let (mut look, querier) = ((!is_rule).then(Look::default), &self.for_one_query());
+        let needs = self.needs(sql, now_seconds);
         loop {
             let (sql, database, timezone) =
                 (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
             let compile = move |store| {
                 let (database, timezone) = (database.as_deref(), timezone.as_deref());
                 let request = Request { database, now_seconds, timezone, is_distributed };
-                let store = StoreState { may_delay_one_sided: !is_rule, ends_ranges_now: is_rule, ..store };
-                metaflow_query::compile_with(&sql, &request, StoreState { look, ..store })
+                metaflow_query::compile_for(&sql, &request, store, Options { ends_ranges_now: is_rule, look })
             };
             let run = |compiled| async move {
                 let narrowed = if let Compiled::Select(it) = &compiled { it.narrowed } else { None };
                 Ok((querier.run_compiled(compiled).await?, narrowed))
             };
-            let (mut rows, narrowed) = querier.plan_and_run(compile, run).await?;
+            let (mut rows, narrowed) = querier.plan_and_run(&needs, compile, run).await?;
             let Some(narrowed) = narrowed else { return Ok(rows) };
             let found = rows.count().await?;
             if narrowed.is_complete(found) {

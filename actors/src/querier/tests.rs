@@ -20,16 +20,11 @@ struct FakeBackend {
     queries: Mutex<Vec<RecordedQuery>>,
     /// Responses wait while a test holds this for writing.
     gate: tokio::sync::RwLock<()>,
-    progress: Mutex<Option<Progress>>,
     /// How long each response takes.
     latency: Mutex<Option<Duration>>,
 }
 
 impl QueryBackend for FakeBackend {
-    fn known_rollup_progress(&self) -> Option<Progress> {
-        *self.progress.lock().unwrap()
-    }
-
     fn select<'a>(
         &'a self,
         sql: &'a str,
@@ -139,47 +134,6 @@ async fn the_slot_is_free_before_the_last_reader_sees_the_end() {
             assert_eq!(read(body).await.unwrap(), b"123456");
         }
     }
-}
-
-#[tokio::test]
-async fn later_viewers_share_preflights_and_later_evaluations_do_only_on_a_large_fleet() {
-    let querier = querier(Some(Ok(b"[\"result\"]\n[\"String\"]\n[\"0\"]\n"))).await;
-    let Ok(metaflow_query::Compiled::Select(Statement { preflights, .. })) =
-        metaflow_query::compile(SQL, &NOW)
-    else {
-        panic!("not a statement");
-    };
-    let executions_for_two = async |admit: &dyn Fn() -> Querier<FakeBackend>| {
-        querier.source.queries.lock().unwrap().clear();
-        for _ in 0..2 {
-            assert_eq!(admit().run_preflights(&preflights[..1]).await.unwrap().len(), 1);
-        }
-        querier.source.queries.lock().unwrap().len()
-    };
-    let rule = || querier.for_rule(Principal::system());
-    assert_eq!(executions_for_two(&|| querier.admit(Principal::system(), "")).await, 1);
-    assert_eq!(executions_for_two(&rule).await, 2);
-    let started = Instant::now();
-    assert_eq!(executions_for_two(&|| rule().arrived_at(started)).await, 1, "within a group");
-    *querier.source.progress.lock().unwrap() = Some(Progress { is_large: true, ..Progress::default() });
-    assert_eq!(executions_for_two(&rule).await, 1);
-}
-
-#[tokio::test]
-async fn concurrent_queries_reduce_a_list_of_links_only_once() {
-    let querier = querier(Some(Ok(b"[\"result\"]\n[\"String\"]\n[\"[(9,5,3,1,0,0)]\"]\n"))).await;
-    let rollups = Some(Progress { minutes_until: NOW.now_seconds / 60 * 60, ..Progress::default() });
-    let state = metaflow_query::StoreState { rollups, ..Default::default() };
-    let Ok(metaflow_query::Compiled::Select(Statement { mut preflights, .. })) =
-        metaflow_query::compile_with(SQL, &NOW, state)
-    else {
-        panic!("not a statement");
-    };
-    preflights.retain(metaflow_query::Preflight::returns_list);
-    let (first, second) =
-        tokio::join!(querier.run_preflights(&preflights), querier.run_preflights(&preflights));
-    let [first, second] = [first, second].map(|it| it.unwrap().remove(&preflights[0]).unwrap());
-    assert!(first.contains('9') && Arc::ptr_eq(&first, &second), "{first}");
 }
 
 /// A querier whose store hangs, as does the flush of names, which notifies. Requests are overdue.
@@ -405,8 +359,6 @@ async fn backend_errors_are_classified() {
 
 #[tokio::test]
 async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
-    // Queries with a preflight would wait for the same one, and not in the queue.
-    const SQL: &str = "SELECT body FROM logs";
     let querier = querier(None).await;
     let request = |limit: u32| {
         let querier = querier.clone();

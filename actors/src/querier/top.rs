@@ -2,24 +2,17 @@
 //!
 //! Joins four selections: rates, errors and latencies, callers, pending requests, and, from the flows,
 //! services whose traffic is encrypted and cannot be parsed. All read metrics, so that rollups can serve
-//! them: the request log is far larger, expires sooner, and may have had rows deleted. On a large fleet, the
-//! ranges are rounded so that only the open minutes come from raw rows.
+//! them: the request log is far larger, expires sooner, and may have had rows deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_api::query::{ServiceStats, TopRequest, is_service_name};
+use metaflow_api::query::{ServiceStats, is_service_name};
 use metaflow_query::selection::{Aggregate, Expr, ExprKind, Operator, Selection, TimeRange, field};
 
 use super::{Error, Querier, QueryBackend, Rows};
 
 /// Pending requests are counted at each minute boundary, and those rows arrive a little later.
 const PENDING_SECONDS: u32 = 70;
-
-/// Rows reach the store this much later than their requests end. Rates leave those seconds out.
-const DELAY_SECONDS: u32 = metaflow_schema::rows::BUFFER_SECONDS + 2;
-
-/// How far the rollups may be behind for names to come from them alone.
-const LAG_SECONDS_MAX: u64 = 120;
 
 /// The protocol of flows whose requests cannot be parsed.
 const ENCRYPTED_PROTOCOL: &str = "TLS";
@@ -41,20 +34,17 @@ pub struct Top {
 /// The time that each selection covers.
 #[derive(Debug, PartialEq)]
 struct Ranges {
-    rates: TimeRange,
-    callers: TimeRange,
+    traffic: TimeRange,
     pending: TimeRange,
-    encrypted: TimeRange,
 }
 
 impl<S: QueryBackend> Querier<S> {
     /// The services that were active in the last `seconds`, or in those `until` a time.
     pub async fn top(&self, seconds: u32, until: Option<u32>, now_seconds: u32) -> Result<Top, Error> {
-        let large = self.source.rollup_progress().await.filter(|it| it.is_large);
-        let ranges = match large.filter(|_| until.is_none() && seconds >= 60) {
-            Some(progress) => Ranges::rounded(seconds, progress.minutes_until, now_seconds),
-            None => Ranges::exact(seconds, until, now_seconds),
-        };
+        let view = self.view(&self.needs("application_map", now_seconds)).await;
+        let counted_until = u32::try_from(view.counted_until(now_seconds)).unwrap_or(u32::MAX);
+        let last = until.unwrap_or(now_seconds).min(counted_until.saturating_sub(1));
+        let ranges = Ranges::until(seconds, last);
         let [rates, callers, pending, encrypted] = selections(&ranges);
         let with_notes = async {
             let mut rows: Rows<(_, _, _, _, _, _, _, u32)> = self.select(rates, now_seconds).await?;
@@ -72,35 +62,11 @@ impl<S: QueryBackend> Querier<S> {
 }
 
 impl Ranges {
-    fn exact(seconds: u32, until: Option<u32>, now: u32) -> Self {
-        let stored_until = now.saturating_sub(DELAY_SECONDS);
-        let end = until.map_or(stored_until, |until| until.min(stored_until));
-        let window = TimeRange::between(u64::from(end.saturating_sub(seconds)) + 1, end.into());
-        let latest = |seconds: u32| TimeRange {
-            from: Some(u64::from(until.unwrap_or(now).saturating_sub(seconds)) + 1),
-            to: until.map(u64::from),
-        };
-        let pending = latest(seconds.max(PENDING_SECONDS));
-        Self { rates: window, callers: window, pending, encrypted: latest(seconds) }
-    }
-
-    /// Starts with a whole minute. Names come from the last minutes before `closed_until`, unless the job is
-    /// behind.
-    fn rounded(seconds: u32, closed_until: u32, now: u32) -> Self {
-        let Self { rates, pending, .. } = Self::exact(seconds, None, now);
-        // The planner would read an earlier start by the minute, and miss the last seconds.
-        let earliest = u64::from(now.saturating_sub(TopRequest::SECONDS_MAX)).next_multiple_of(60);
-        let rates = TimeRange { from: rates.from.map(|it| earliest.max(it / 60 * 60)), ..rates };
-        // No minute boundary is left out. With an end, it shares the preflights of the rates.
-        let pending =
-            TimeRange { from: pending.from.map(|it| it.next_multiple_of(60)), to: Some(now.into()) };
-        let closed_until = u64::from(closed_until);
-        let names =
-            match rates.from.filter(|_| closed_until >= 60 && closed_until + LAG_SECONDS_MAX >= now.into()) {
-                Some(from) => TimeRange::between(from.min(closed_until - 60), closed_until - 1),
-                None => rates,
-            };
-        Self { rates, callers: names, pending, encrypted: names }
+    /// They end with the Unix second `last`.
+    fn until(seconds: u32, last: u32) -> Self {
+        let latest =
+            |seconds: u32| TimeRange::between(u64::from(last.saturating_sub(seconds)) + 1, last.into());
+        Self { traffic: latest(seconds), pending: latest(seconds.max(PENDING_SECONDS)) }
     }
 }
 
@@ -113,17 +79,17 @@ fn selections(ranges: &Ranges) -> [Selection; 4] {
     let latency = |level| Aggregate::Quantile { metric: "rrt".into(), level };
     let pending = Expr::from(Aggregate::Max("pending".into()));
     [
-        by_service("application_map", ranges.rates)
+        by_service("application_map", ranges.traffic)
             .select(["request", "error", "timeout"].map(sum))
             .select([0.5, 0.95].map(latency))
             .select([ExprKind::Seconds]),
-        by_service("application_map", ranges.callers)
+        by_service("application_map", ranges.traffic)
             .group_by([field("auto_service_0")])
             .select([sum("request")]),
         by_service("application_map", ranges.pending)
             .select([pending.clone()])
             .having(pending.compare(Operator::Greater, 0)),
-        by_service("network_map", ranges.encrypted)
+        by_service("network_map", ranges.traffic)
             .filter(protocol().equals(ENCRYPTED_PROTOCOL))
             .group_by([field("auto_service_0")])
             .select([sum("byte")]),
@@ -137,7 +103,6 @@ fn join(rates: Rates, callers: Callers, pending: Pending, encrypted: Callers) ->
         (stats.requests, stats.errors) = (requests, errors.saturating_add(timeouts));
         (stats.p50_us, stats.p95_us) = (p50, p95);
     }
-    // Callers and flows may be from an earlier time than the rates.
     let mut parsed = BTreeSet::new();
     for (service, protocol, caller, _) in callers {
         parsed.insert(service.clone());
@@ -217,29 +182,8 @@ mod tests {
     }
 
     #[test]
-    fn rates_leave_out_the_seconds_that_are_not_stored_yet() {
-        assert_eq!(Ranges::exact(10, None, 1_000).rates, TimeRange::between(984, 993));
-        assert_eq!(Ranges::exact(10, Some(500), 1_000).rates, TimeRange::between(491, 500));
-    }
-
-    #[test]
-    fn rounded_ranges_keep_the_latest_requests_and_every_count_of_pending_ones() {
-        let range = TimeRange::between;
-        let (rates, pending) = (range(900, 993), range(960, 1_000));
-        // The job is on time, about to close a minute, and behind.
-        for (closed_until, names) in [(960, range(900, 959)), (900, range(840, 899)), (840, rates)] {
-            let expected = Ranges { rates, callers: names, pending, encrypted: names };
-            assert_eq!(Ranges::rounded(60, closed_until, 1_000), expected);
-        }
-        assert_eq!(Ranges::rounded(3_600, 4_560, 4_600).rates, range(1_020, 4_593));
-        assert_eq!(Ranges::rounded(3_600, 3_000, 4_600).callers, range(1_020, 4_593));
-        // The count of the boundary that has just passed may not be stored yet.
-        assert_eq!(Ranges::rounded(60, 900, 965).pending, range(900, 965));
-    }
-
-    #[test]
     fn each_request_is_counted_once_and_only_in_metrics() {
-        for selection in selections(&Ranges::exact(60, None, 1_700_000_000)) {
+        for selection in selections(&Ranges::until(60, 1_699_999_989)) {
             let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
             let reads = statement.reads.concat();
             assert!(reads.contains("flow_metrics") && !reads.contains("l7_flow_log"), "{reads}");

@@ -39,8 +39,6 @@ pub struct Requests {
 pub(crate) struct TableState {
     /// Since when the writer has kept rows only because nobody has read them.
     pub(crate) unread_since: Option<Instant>,
-    /// The earliest Unix second among the rows that it has or is inserting.
-    pub(crate) first_second: Option<i64>,
     /// Since when it has been inserting without a break.
     pub(crate) busy_since: Option<Instant>,
 }
@@ -129,13 +127,6 @@ impl Demand {
         join_all(Vec::from_iter(waits)).await;
     }
 
-    /// Like [`catch_up`](Self::catch_up), for only the tables with rows from before a Unix second.
-    pub async fn catch_up_before(&self, second: u32, reads: impl Fn(u32) -> bool) {
-        let mut tables = self.tables.borrow().clone();
-        tables.retain(|_, state| state.first_second.is_some_and(|first| first < second.into()));
-        self.catch_up(|table| tables.contains_key(&table) && reads(table)).await;
-    }
-
     /// Like [`catch_up`](Self::catch_up), for a reader of names. New names wait for the first rows that have
     /// them, so this runs `flush_names` if any rows are due, and leaves those rows buffered.
     pub async fn catch_up_names<F: Future>(&self, flush_names: impl FnOnce() -> F) {
@@ -151,7 +142,7 @@ impl Demand {
     /// A batch is reported as stored a moment after its buffering ends, so call this before measuring it.
     pub fn buffering(&self) -> Buffering {
         let (now, mut kept, mut busy) = (Instant::now(), Duration::ZERO, Duration::ZERO);
-        for TableState { unread_since, busy_since, first_second: _ } in self.tables.borrow().values() {
+        for TableState { unread_since, busy_since } in self.tables.borrow().values() {
             let busy_since = busy_since.unwrap_or(now);
             kept = kept.max(busy_since.saturating_duration_since(unread_since.unwrap_or(now)));
             busy = busy.max(now.saturating_duration_since(busy_since));
@@ -181,15 +172,7 @@ mod tests {
     use super::*;
 
     fn state(unread_since: Option<Instant>, busy_since: Option<Instant>) -> TableState {
-        TableState { unread_since, first_second: Some(1_000), busy_since }
-    }
-
-    #[tokio::test]
-    async fn a_reader_of_closed_minutes_waits_only_for_late_rows() {
-        let demand = Demand::default();
-        demand.set_writer(1, state(Instant::now().checked_sub(Duration::from_secs(30)), None));
-        let waits = |second| demand.catch_up_before(second, |_| true).now_or_never().is_none();
-        assert_eq!([1_000, 1_001].map(waits), [false, true]);
+        TableState { unread_since, busy_since }
     }
 
     #[tokio::test]

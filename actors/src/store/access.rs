@@ -120,9 +120,8 @@ impl StoreAccess for Store {
         write: impl Fn(Option<Self>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         let (write, extent) = (&write, Extent::of_rows(rows));
-        let start = extent.seconds.start;
         let result = self.mirrored(extent, |server| async move { Ok(write(Some(server)).await) }).await;
-        self.record_insert(rows.table(), start);
+        self.record_insert(rows);
         result
     }
 

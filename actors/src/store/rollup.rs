@@ -7,19 +7,23 @@
 //! last: a crash leaves nothing half visible, and a paused node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `periods` compute them, and
-//! `progress` records their watermark for the planner. `superseded` deletes old generations, `turns` leaves
-//! a backlog to one node, and `late` tells queries of rows that the job has yet to see.
+//! `progress` records their watermark. `open` decides provisionally for the minutes after it, and `view` reads
+//! all that for the planner. `superseded` deletes old generations, `turns` leaves a backlog to one node, and
+//! `late` tells queries of rows that the job has yet to see.
 
 mod aliases;
 mod comparison;
+mod findings;
 mod late;
 mod minutes;
+mod open;
 mod periods;
 mod progress;
 mod schedule;
 mod summaries;
 mod superseded;
 mod turns;
+mod view;
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -29,11 +33,14 @@ use std::{
 
 use futures::FutureExt as _;
 use metaflow_query::rollup::{Progress, table_name};
-use metaflow_schema::{Table, rollup::INPUT_TABLES, tables::rollup::PROGRESS};
+use metaflow_schema::{
+    Rows, Table,
+    rollup::INPUT_TABLES,
+    tables::rollup::{OPEN_MINUTES, PROGRESS},
+};
 use tokio::time::Instant;
 
 use super::{Error, Store, Topology, client, gaps::Part, number, qualified, regions::MissingShards, row};
-pub(super) use progress::CachedProgress;
 use schedule::{Allowance, Scope};
 pub use turns::TURN_SECONDS;
 
@@ -53,7 +60,6 @@ const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const SEARCH_PAUSE_FACTOR: u32 = 100;
 /// A minute with more per-second rows is added up from the per-minute rows wherever they give the same sums.
 /// They are 6 to 12 times fewer, but only date a group's first and last traffic to their part of the minute.
-/// Such a minute also sets [`Progress::is_large`].
 const SECOND_ROWS_MAX: u64 = 200_000;
 /// Limit on one statement.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -65,6 +71,14 @@ const PARTIAL_AGE_SECONDS_MAX: u32 = 7 * 86_400;
 const RANDOM_BITS: u32 = 20;
 /// Orders a minute's manifest rows. A generation has a second one after [`schedule::settle`].
 const RECENCY: &str = "(generation, -missing_regions)";
+
+/// What all handles of a store share about its rollups.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    late: late::LateMinutes,
+    open: open::OpenMinutes,
+    view: view::SharedView,
+}
 
 /// The rollup job of one node.
 #[derive(Debug)]
@@ -129,12 +143,12 @@ impl RollupJob {
             let revised = due.revised_by(&batch, until);
             round.minutes += minutes::compute(store, self.second_rows_max, revised, until, &missing).await?;
             schedule::settle(store, &due, &batch, &missing).await?;
+            store.outdate_view();
         }
         let minutes_until = due.first_missing().unwrap_or(until);
-        let Progress { mut hours_until, mut is_large, .. } = reached;
+        let mut hours_until = reached.hours_until;
         if round.minutes > 0 || minutes_until != reached.minutes_until {
             (round.hours, hours_until) = periods::compute(store, minutes_until).await?;
-            is_large = minutes::peak_second_rows(store, minutes_until).await? > self.second_rows_max;
         }
         let mut stale = due.stale();
         if lacks_sibling() {
@@ -143,7 +157,7 @@ impl RollupJob {
             let starts = [stale, reached.stale].into_iter().filter(|it| *it != (0, 0)).map(|it| it.0);
             stale = (starts.fold(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX), u32::min), until);
         }
-        round.progress = Progress { minutes_until, hours_until, stale, is_large, late_since: None };
+        round.progress = Progress { minutes_until, hours_until, stale, late_since: None };
         round.has_backlog = !due.is_empty();
         // A query that was planned by one server's progress may end up on another.
         if is_sweep || round.minutes > 0 || known != Some(round.progress) {
@@ -151,6 +165,10 @@ impl RollupJob {
         }
         if known != Some(round.progress) {
             self.store.record_progress(version, &round.progress).await?;
+        }
+        if round.minutes > 0 || known != Some(round.progress) {
+            self.store.outdate_open_minutes();
+            self.store.outdate_view();
         }
         if is_sweep && !round.has_backlog {
             self.store.late_minutes().retain(|_, inserted| *inserted >= started);
@@ -170,10 +188,15 @@ impl Store {
         self.shared.earliest_insert.swap(u32::MAX, Ordering::AcqRel)
     }
 
-    pub(super) fn record_insert(&self, table: &Table, minute: u32) {
-        if INPUT_TABLES.iter().all(|it| it.number != table.number) {
+    pub(super) fn record_insert(&self, rows: &Rows) {
+        if INPUT_TABLES.iter().all(|it| it.number != rows.table().number) {
             return;
         }
+        let Some(second) = rows.seconds().min().map(|first| u32::try_from(first).unwrap_or(0)) else {
+            return;
+        };
+        let minute = second / MINUTE * MINUTE;
+        self.shared.rollups.open.record_insert(second);
         self.shared.earliest_insert.fetch_min(minute, Ordering::AcqRel);
         if self.clock().seconds().is_some_and(|now| minute < RollupJob::closed_until(now).0) {
             self.late_minutes().insert(minute, Instant::now());
@@ -204,13 +227,15 @@ impl Store {
     /// progress.
     async fn next_generation(&self) -> Result<(u64, Option<Progress>), Error> {
         let sql = format!(
-            "SELECT toUnixTimestamp64Milli(now64()), max(version), {} FROM {}",
+            "SELECT toUnixTimestamp64Milli(now64()), max(version), (SELECT max(version) FROM {}), {} FROM {}",
+            table_name(&OPEN_MINUTES),
             progress::LATEST,
             table_name(&PROGRESS)
         );
-        let [now, version, progress @ ..] = row::<7>(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        let [now, version, of_open, progress @ ..] =
+            row::<7>(self.rows(&sql).await?.pop().unwrap_or_default())?;
         let version: u64 = number(&version)?;
-        let millis = number::<u64>(&now)?.max((version >> RANDOM_BITS) + 1);
+        let millis = number::<u64>(&now)?.max((version.max(number(&of_open)?) >> RANDOM_BITS) + 1);
         let random = RandomState::new().hash_one(millis) >> (64 - RANDOM_BITS);
         Ok((millis << RANDOM_BITS | random, (version > 0).then(|| progress::parse(&progress)).transpose()?))
     }

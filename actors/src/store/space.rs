@@ -153,6 +153,7 @@ impl Store {
         if !is_recorded && let Err(error) = self.write_everywhere(Part::Retention, &record).await {
             tracing::warn!(%error, table = table.name, start, "cannot record that a partition was dropped");
         }
+        self.refresh_view().await;
         Ok(())
     }
 

@@ -44,8 +44,6 @@ pub(super) struct Batcher<S> {
 struct OpenBlock {
     block: Block,
     since: Instant,
-    /// The earliest Unix second of its rows.
-    first_second: Option<i64>,
     turn: u64,
 }
 
@@ -152,8 +150,7 @@ impl<S: StoreAccess> Batcher<S> {
     fn publish(&self, rested: Instant, busy_since: Option<Instant>) {
         if self.config.age_unread.is_some() {
             let oldest = self.open.values().map(|open| open.since).filter(|since| *since <= rested).min();
-            let first_second = self.open.values().filter_map(|open| open.first_second).min();
-            let state = TableState { unread_since: oldest, first_second, busy_since };
+            let state = TableState { unread_since: oldest, busy_since };
             self.config.demand.set_writer(self.inserter.table.number, state);
         }
     }
@@ -185,13 +182,12 @@ impl<S: StoreAccess> Batcher<S> {
     /// Appends the rows of one batch to the block of their partition, or opens a new block.
     fn collect(&mut self, id: BatchId, needs_claim: bool, block: Block) {
         let (key, rows) = ((block.partition, needs_claim), block.rows.len());
-        let (serial, first_second) = (self.collecting.get(&key), block.rows.seconds().min());
+        let serial = self.collecting.get(&key);
         let open = serial.and_then(|serial| self.open.get_mut(serial));
         if let Some(open) = open.filter(|open| !is_full(&open.block, &self.config)) {
             // Appending needs no extra insert, and must not delay the agent more than opening a new block
             // would.
             open.turn = open.turn.min(self.turns.next(id.agent_id));
-            open.first_second = open.first_second.min(first_second);
             // Each batcher has one table.
             if let Err(error) = open.block.append(block) {
                 tracing::error!(%error, "rows were sent to the wrong batcher");
@@ -199,7 +195,7 @@ impl<S: StoreAccess> Batcher<S> {
             }
         } else {
             let (since, turn) = (self.inserter.store.instant(), self.turns.take(id.agent_id));
-            self.open.insert(self.next_serial, OpenBlock { block, since, first_second, turn });
+            self.open.insert(self.next_serial, OpenBlock { block, since, turn });
             self.collecting.insert(key, self.next_serial);
             self.next_serial += 1;
         }

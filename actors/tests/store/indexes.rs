@@ -259,7 +259,6 @@ async fn many_pods_are_named_without_reading_those_that_ever_existed() {
     assert!(read < u64::from(PODS) / 10, "{read} rows were read");
 
     // A subquery looks up its names itself.
-    let large = Some(Progress { minutes_until: NEW_YEAR, is_large: true, ..Progress::default() });
     for (clauses, expected) in
         [("GROUP BY pod", "1002 | db | 1"), ("AND time > now() - 90 AND pod_id != 7", "1001 | db | 0")]
     {
@@ -267,7 +266,7 @@ async fn many_pods_are_named_without_reading_those_that_ever_existed() {
             "SELECT uniqExact(pod), min(pod), countIf(pod = 'pod-7') \
              FROM (SELECT pod FROM logs WHERE body IN ('', 'changed') {clauses})"
         );
-        let (statement, _) = kit::with_preflights(&store, &query, NEW_YEAR, large).await;
+        let statement = kit::statement(&store, &query, NEW_YEAR).await;
         let (rows, read) = run(&store, &statement.sql).await;
         assert_eq!(rows, [expected], "{query}");
         assert!(read < u64::from(PODS) / 4, "{read} rows were read by {query}");
@@ -506,8 +505,8 @@ async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_othe
     let spans = Selection::new("spans").filter(field("attribute.user").is_present());
     let (rows, read) = run(&store, &spans.select([Aggregate::Count]).compile(&REQUEST).unwrap().sql).await;
     assert!(rows == ["2000"] && read < ROWS / 4, "{rows:?} from {read} rows");
+    kit::roll_up(&store, NEW_YEAR).await;
     for filter in ["pod = 'web-1'", "host = 'rack-1'"] {
-        // Its preflight for peers to name still reads all rows.
         let query = format!("SELECT count() FROM l7_flow_log WHERE time > now() - 120 AND {filter}");
         let (rows, read) = run(&store, &kit::statement(&store, &query, NEW_YEAR).await.sql).await;
         assert!(rows == ["4000"] && read < ROWS / 4, "{query}: {rows:?} from {read} rows");

@@ -1,6 +1,5 @@
-//! On a large fleet, looking for one address or pod does not read the rows of all others.
+//! Looking for one address or pod does not read the rows of all others.
 
-use metaflow_query::{StoreState, rollup::Progress};
 use metaflow_schema::enums::{
     Kind::{Ip, Process},
     ObservationPoint::{ClientProcess, ServerApp, ServerProcess},
@@ -49,7 +48,7 @@ fn inserts(rows: &str) -> [String; 4] {
 }
 
 #[tokio::test]
-async fn neither_a_statement_nor_its_preflights_read_the_requests_of_other_instances() {
+async fn a_statement_does_not_read_the_requests_of_other_instances() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let [client, server, span] = [ClientProcess, ServerProcess, ServerApp].map(|it| it as u8);
@@ -70,7 +69,6 @@ async fn neither_a_statement_nor_its_preflights_read_the_requests_of_other_insta
         }
     }
     kit::roll_up_large(&store, OPEN).await;
-    let rollups = store.rollup_progress().await.map(|it| Progress { is_large: true, ..it });
     let of_client = REQUESTS / 50 + 1;
     for (figure, table, filter, expected) in [
         ("count()", "requests", "ip_0 = '10.0.0.200'", 1),
@@ -82,8 +80,8 @@ async fn neither_a_statement_nor_its_preflights_read_the_requests_of_other_insta
         ("count()", "l4_flow_log", "ip_0 = '10.0.0.200'", 1),
     ] {
         let query = format!("SELECT {figure} FROM {table} WHERE time >= {START} AND {filter}");
-        let (before, state) = (kit::rows_read(&store).await, StoreState { rollups, ..StoreState::default() });
-        let (statement, _) = kit::in_state(&store, &query, OPEN + 59, state).await;
+        let statement = kit::statement(&store, &query, OPEN + 70).await;
+        let before = kit::rows_read(&store).await;
         assert_eq!(store.rows(&statement.sql).await.unwrap(), [[expected.to_string()]], "{query}");
         // The table has five times as many.
         let read = kit::rows_read(&store).await - before;
@@ -98,7 +96,7 @@ async fn neither_a_statement_nor_its_preflights_read_the_requests_of_other_insta
         store.rows(sql).await.unwrap();
     }
     let query = format!("SELECT count() FROM requests WHERE time >= {START} AND pod_id_0 = {REMOTE}");
-    let (statement, _) = kit::with_preflights(&store, &query, OPEN + 59, rollups).await;
+    let statement = kit::statement(&store, &query, OPEN + 70).await;
     assert_eq!(store.rows(&statement.sql).await.unwrap(), [["1"]]);
     engine.stop().await;
 }

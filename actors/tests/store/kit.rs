@@ -8,9 +8,7 @@ use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_actors::store::{RollupJob, RollupRound, Store};
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
-use metaflow_query::{
-    Compiled, PreflightResults, Request, Statement, StoreState, compile_with, rollup::Progress,
-};
+use metaflow_query::{Compiled, Request, Statement, StoreView, compile_with, view::window_end};
 use metaflow_schema::retention::Retention;
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
@@ -91,20 +89,21 @@ pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64
     rows.iter().map(|row| (row[0].parse().unwrap(), row[1].parse().unwrap())).collect()
 }
 
-/// Computes all minutes before `until`, and returns the last round.
+/// Computes all minutes before `until`, decides on those that follow, and returns the last round.
 pub(crate) async fn roll_up(store: &Store, until: u32) -> RollupRound {
-    finish(|| RollupJob::new(store.clone()), until).await
+    finish(store, || RollupJob::new(store.clone()), until).await
 }
 
 /// Like [`roll_up`], as on a fleet so large that the job prefers per-minute rows.
 pub(crate) async fn roll_up_large(store: &Store, until: u32) -> RollupRound {
-    finish(|| RollupJob::new(store.clone()).with_second_rows_max(0), until).await
+    finish(store, || RollupJob::new(store.clone()).with_second_rows_max(0), until).await
 }
 
-async fn finish(job: impl Fn() -> RollupJob, until: u32) -> RollupRound {
+async fn finish(store: &Store, job: impl Fn() -> RollupJob, until: u32) -> RollupRound {
     loop {
         let round = job().run(until).await.unwrap();
         if !round.has_backlog {
+            store.decide_open_minutes(until).await.unwrap();
             return round;
         }
     }
@@ -131,49 +130,26 @@ pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>>
     rows
 }
 
-/// The statement that the querier would run for a query at this time, after its preflights.
+/// The statement that the querier would run for a query at this time.
 pub(crate) async fn planned(store: &Store, query: &str, now_seconds: u32) -> String {
     statement(store, query, now_seconds).await.sql
 }
 
 pub(crate) async fn statement(store: &Store, query: &str, now_seconds: u32) -> Statement {
-    with_preflights(store, query, now_seconds, store.rollup_progress().await).await.0
+    compiled(query, now_seconds, view(store, now_seconds).await)
 }
 
-/// A query's final statement, and the preflights that it took.
-pub(crate) async fn with_preflights(
-    store: &Store,
-    query: &str,
-    now_seconds: u32,
-    rollups: Option<Progress>,
-) -> (Statement, PreflightResults) {
-    let state = StoreState { rollups, may_delay_one_sided: true, ..StoreState::default() };
-    in_state(store, query, now_seconds, state).await
+/// The view at this time, once the job has decided on the rows that a test has inserted behind its back.
+pub(crate) async fn view(store: &Store, now_seconds: u32) -> StoreView {
+    store.decide_open_minutes(window_end(now_seconds)).await.unwrap();
+    store.refresh_view().await
 }
 
-pub(crate) async fn in_state(
-    store: &Store,
-    query: &str,
-    now_seconds: u32,
-    mut state: StoreState,
-) -> (Statement, PreflightResults) {
+pub(crate) fn compiled(query: &str, now_seconds: u32, view: StoreView) -> Statement {
     let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
-    let compile = |state| -> Statement {
-        match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
-            Compiled::Select(statement) | Compiled::Catalog { more: Some(statement), .. } => statement,
-            Compiled::Catalog { .. } => panic!("{query} does not read the store"),
-        }
-    };
-    loop {
-        let statement = compile(state.clone());
-        if statement.preflights.is_empty() {
-            return (statement, state.preflights);
-        }
-        for preflight in statement.preflights {
-            let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));
-            let [result] = rows.concat().try_into().unwrap_or_else(|_| panic!("{query}: {rows:?}"));
-            state.preflights.insert(preflight.clone(), preflight.result(&result));
-        }
+    match compile_with(query, &request, view).unwrap_or_else(|error| panic!("{query}: {error}")) {
+        Compiled::Select(statement) | Compiled::Catalog { more: Some(statement), .. } => statement,
+        Compiled::Catalog { .. } => panic!("{query} does not read the store"),
     }
 }
 

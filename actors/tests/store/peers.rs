@@ -2,8 +2,10 @@
 
 mod slow;
 
+use std::sync::Arc;
+
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, StoreState, compile, compile_with};
+use metaflow_query::{Compiled, Request, StoreView, compile, compile_with, rollup::Findings, view::Contents};
 use metaflow_schema::enums::{
     Kind,
     ObservationPoint::{self, ClientProcess, Rest, ServerProcess},
@@ -174,6 +176,10 @@ async fn few_peers_on_several_shards_are_named_without_further_subqueries() {
     store_names(&store).await;
     // Real keys are hashes. Consecutive ones would stand for the two ends of one link.
     insert(&store, &[across_shards(10), vec![], vec![by_client(10, FRONTEND)]]).await;
+    kit::roll_up(&store, NEW_YEAR).await;
+    let view = kit::view(&store, NEW_YEAR).await;
+    let [(period, found)] = view.contents.closed.as_deref().unwrap() else { panic!("{view:?}") };
+    assert_eq!(found.nameable_links, [1, 1]);
     let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: true };
     for from in [START, START - 86_400] {
         let query = format!(
@@ -181,21 +187,16 @@ async fn few_peers_on_several_shards_are_named_without_further_subqueries() {
              ORDER BY server_port",
             ClientProcess as u8
         );
-        let compile = |state: &StoreState| match compile_with(&query, &request, state.clone()).unwrap() {
-            Compiled::Select(statement) => statement,
-            Compiled::Catalog { .. } => panic!("{query} does not read the store"),
-        };
-        let mut preflights = compile(&StoreState::default()).preflights;
-        // An older range also asks which partitions were dropped.
-        preflights.retain(|it| !it.sql().contains(metaflow_schema::ddl::DROPPED));
-        let [preflight] = preflights.try_into().unwrap();
-        let found = store.rows(preflight.sql()).await.unwrap().remove(0).remove(0);
-        assert_eq!(found, "1 1", "{query}");
-        for (found, has_subqueries, named) in
-            [(found.as_str(), false, "backend"), ("1 60000", true, "backend"), ("0 0", false, "10.2.0.1")]
+        for (nameable_links, has_subqueries, named) in
+            [([1, 1], false, "backend"), ([1, 60_000], true, "backend"), ([0, 0], false, "10.2.0.1")]
         {
-            let preflights = [(preflight.clone(), found.into())].into();
-            let sql = compile(&StoreState { preflights, ..StoreState::default() }).sql;
+            let findings = Arc::new(Findings { nameable_links, ..Findings::default() });
+            let contents =
+                Arc::new(Contents { closed: Some(vec![(period.clone(), findings)]), ..Contents::default() });
+            let compiled = compile_with(&query, &request, StoreView { contents, ..view.clone() });
+            let Ok(Compiled::Select(metaflow_query::Statement { sql, .. })) = compiled else {
+                panic!("{query}")
+            };
             assert_eq!(sql.contains("(SELECT s1.1)"), has_subqueries, "{sql}");
             assert_eq!(store.rows(&sql).await.unwrap().concat(), [named, "10.2.0.1"], "{sql}");
         }

@@ -2,7 +2,8 @@
 
 mod slow;
 
-use metaflow_query::rollup::Progress;
+use metaflow_actors::store::Store;
+use metaflow_query::{StoreView, rollup::Progress};
 
 use crate::kit::{self, NEW_YEAR};
 
@@ -49,21 +50,15 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
     let top = Box::pin(querier.top(900, Some(NEW_YEAR - 1), NEW_YEAR + 60)).await.unwrap();
     assert_eq!((top.seconds, top.services[0].requests), (630, 6_363));
     // Late rows elsewhere in the range do not change its start.
-    let progress =
-        store.rollup_progress().await.map(|it| Progress { late_since: Some(NEW_YEAR - 120), ..it });
+    let view = kit::view(&store, NEW_YEAR).await;
+    let rollups = view.rollups.map(|progress| Progress { late_since: Some(NEW_YEAR - 120), ..progress });
     let query = "SELECT Avg(request) FROM application WHERE time >= now() - 900";
-    assert_eq!(kit::with_preflights(&store, query, NEW_YEAR, progress).await.0.notes, [since]);
-    let latest = "SELECT Avg(request) FROM application WHERE time > now() - 30";
-    let notes = kit::statement(&store, latest, NEW_YEAR).await.notes;
-    assert!(notes.concat().starts_with("rates are too low while"), "{notes:?}");
+    assert_eq!(kit::compiled(query, NEW_YEAR, StoreView { rollups, ..view }).notes, [since]);
     engine.stop().await;
 }
 
-#[tokio::test]
-async fn top_starts_with_a_whole_minute_on_a_large_fleet_and_still_has_the_open_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    // Ten requests a second. Three are pending when the open minute starts.
+/// Ten requests a second until ten seconds before the new year. Three are pending when the open minute starts.
+async fn insert_steady(store: &Store) {
     for (table, time) in [("1s", "second"), ("1m", "intDiv(second, 60) * 60")] {
         let insert = format!(
             "INSERT INTO flow_metrics.`application_map.{table}` (time, start_second, server_key, client_key, \
@@ -73,9 +68,36 @@ async fn top_starts_with_a_whole_minute_on_a_large_fleet_and_still_has_the_open_
         );
         store.rows(&insert).await.unwrap();
     }
-    assert!(kit::roll_up_large(&store, NEW_YEAR - 60).await.progress.is_large);
+    kit::roll_up(store, NEW_YEAR - 60).await;
+}
+
+#[tokio::test]
+async fn a_steady_rate_is_the_same_up_to_now_and_in_the_first_and_the_last_bucket() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_steady(&store).await;
+    // The last five seconds have not been stored yet.
+    let now = NEW_YEAR - 5;
+    for (table, seconds) in [("application", 30), ("application", 130), ("application.1m", 115)] {
+        for (bucket, group) in [("", ""), (", time(time, 60) AS t", "GROUP BY t")] {
+            let query =
+                format!("SELECT Avg(request){bucket} FROM {table} WHERE time >= now() - {seconds} {group}");
+            let statement = kit::statement(&store, &query, now).await;
+            let rows = store.rows(&statement.sql).await.unwrap();
+            assert!(!rows.is_empty() && rows.iter().all(|row| row[0] == "10"), "{query}: {rows:?}");
+            assert_eq!(statement.freshness.unwrap().counted_until, Some(NEW_YEAR - 20), "{query}");
+        }
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn top_ends_with_the_newest_window() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_steady(&store).await;
     let (_supervisor, querier) = kit::querier(store.clone()).await;
-    for (seconds, until, covered) in [(60, None, 104), (30, None, 30), (60, Some(NEW_YEAR - 20), 60)] {
+    for (seconds, until, covered) in [(60, None, 60), (30, None, 30), (60, Some(NEW_YEAR - 30), 60)] {
         let top = Box::pin(querier.top(seconds, until, NEW_YEAR - 10)).await.unwrap();
         let [service] = &top.services[..] else { panic!("{top:?}") };
         assert_eq!((top.seconds, service.requests, service.pending), (covered, 10 * u64::from(covered), 3));

@@ -104,7 +104,8 @@ async fn queries_warn_of_the_rows_that_a_full_disk_has_cost() {
         (format!("SELECT Sum(byte) FROM network WHERE {} GROUP BY time(time, 60)", hour(old)), false),
         (format!("SELECT Sum(request) FROM application WHERE {}", hour(old)), false),
     ] {
-        let notes = kit::with_preflights(&store, &query, NEW_YEAR, Some(progress)).await.0.notes.concat();
+        let view = metaflow_query::StoreView { rollups: Some(progress), ..store.known_view() };
+        let notes = kit::compiled(&query, NEW_YEAR, view).notes.concat();
         assert_eq!(notes.contains("dropped to free disk space"), warns, "{query}: {notes}");
     }
     engine.stop().await;

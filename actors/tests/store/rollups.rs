@@ -5,7 +5,7 @@ mod lost_sources;
 
 use metaflow_actors::store::{RollupJob, Store};
 use metaflow_query::{
-    Compiled, Request, Statement, StoreState, compile_with,
+    Compiled, Request, Statement, StoreView, compile_with,
     rollup::{Progress, table_name},
 };
 use metaflow_quota::Principal;
@@ -60,7 +60,7 @@ async fn insert_traffic(store: &Store) {
 
 fn compiled(query: &str, rollups: Option<Progress>) -> Statement {
     let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: false };
-    match compile_with(query, &request, StoreState { rollups, ..StoreState::default() }) {
+    match compile_with(query, &request, StoreView { rollups, ..StoreView::default() }) {
         Ok(Compiled::Select(statement)) => statement,
         other => panic!("{query}: {other:?}"),
     }
@@ -184,7 +184,7 @@ async fn values_are_ranked_by_their_traffic_and_not_by_their_rows() {
         let query = format!("SELECT TopK(auto_service, 2) FROM {source} time >= {START} AND time < {UNTIL}");
         for is_distributed in [false, true] {
             let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed };
-            let compiled = compile_with(&query, &request, StoreState { rollups, ..StoreState::default() });
+            let compiled = compile_with(&query, &request, StoreView { rollups, ..StoreView::default() });
             let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
             assert_eq!(cell(&store, &statement.sql).await, "busy,steady", "{query}");
         }

@@ -6,7 +6,7 @@ use metaflow_actors::store::Store;
 use metaflow_engine::regions;
 use metaflow_engine::supervisor::{Config, Engine, Peering};
 use metaflow_query::{
-    Compiled, DISTRIBUTED_SETTINGS, Error, Remote, Request, Statement, StoreState, Value, compile,
+    Compiled, DISTRIBUTED_SETTINGS, Error, Remote, Request, Statement, StoreView, Value, compile,
     compile_with, distributed, rollup::Progress,
 };
 
@@ -20,7 +20,7 @@ const REQUEST: Request<'static> =
 fn statement(query: &str, is_distributed: bool) -> Statement {
     let rollups =
         Some(Progress { minutes_until: NEW_YEAR, hours_until: NEW_YEAR - 3_600, ..Progress::default() });
-    let store = StoreState { rollups, ..StoreState::default() };
+    let store = StoreView { rollups, ..StoreView::default() };
     match compile_with(query, &Request { is_distributed, ..REQUEST }, store) {
         Ok(Compiled::Select(statement)) => statement,
         other => panic!("{query}: {other:?}"),

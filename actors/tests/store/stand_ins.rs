@@ -5,7 +5,7 @@ mod slow;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use metaflow_actors::store::{Store, StoredPartition};
-use metaflow_query::{Compiled, Request, StoreState, compile_with, distributed, rollup::Progress};
+use metaflow_query::{StoreView, distributed};
 use metaflow_schema::{
     enums::{
         Kind::{self, AppService, Process},
@@ -127,15 +127,8 @@ async fn result(store: &Store, sql: &str) -> String {
     Vec::from_iter(store.rows(sql).await.unwrap().iter().map(|row| row.join(" "))).join(", ")
 }
 
-/// The job's progress, as on a fleet of this size.
-async fn progress(store: &Store, is_large: bool) -> Option<Progress> {
-    store.rollup_progress().await.map(|it| Progress { is_large, ..it })
-}
-
-/// A query's result where it relies on the job's records.
-async fn result_if_large(store: &Store, query: &str, now_seconds: u32) -> String {
-    let (statement, _) = kit::with_preflights(store, query, now_seconds, progress(store, true).await).await;
-    result(store, &statement.sql).await
+async fn result_at(store: &Store, query: &str, now_seconds: u32) -> String {
+    result(store, &planned(store, query, now_seconds).await).await
 }
 
 #[tokio::test]
@@ -166,7 +159,7 @@ async fn spans_that_agents_observe_are_not_joined_and_late_rows_count_nothing_tw
 }
 
 #[tokio::test]
-async fn requests_has_probes_and_more_services_than_a_preflight_lists() {
+async fn requests_has_probes_and_more_services_than_the_job_lists() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let unobserved = Row { server: (Process, 4), ..PROBED };
@@ -187,7 +180,7 @@ async fn requests_has_probes_and_more_services_than_a_preflight_lists() {
         ("auto_service_id_1 > 409", 200),
     ] {
         let query = query("requests", true, range).replace("WHERE", &format!("WHERE {filter} AND"));
-        assert_eq!(result_if_large(&store, &query, NEW_YEAR).await.split(", ").count(), edges, "{filter}");
+        assert_eq!(result_at(&store, &query, NEW_YEAR).await.split(", ").count(), edges, "{filter}");
     }
     // These servers are only known by name, and are no custom services.
     let custom = query("application_map", true, range).replace("auto_service_id_1", "service_id_1");
@@ -210,12 +203,12 @@ async fn a_call_that_counts_does_not_let_other_spans_of_its_host_count_after_the
 }
 
 #[tokio::test]
-async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
+async fn the_spans_that_agents_miss_count_in_open_minutes_and_in_those_without_a_record() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let usual = [OBSERVED, SERVED, QUERIED, Row { port: 81, ..QUERIED }];
     insert(&store, usual.map(|row| (START, row))).await;
-    assert!(roll_up_large(&store, START + 60).await.progress.is_large);
+    roll_up(&store, START + 60).await;
     let new = [
         Row { server: (Process, 5), ..CONSUMED },
         Row { server: (Process, 8), hosts: [0, 0], ..SERVED },
@@ -239,33 +232,18 @@ async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
         }
     };
     let all = "2 1, 3 1, 4 1, 5 1, 6 1, 7 1, 8 1";
-    // For the whole fleet, only the job looks for what agents miss.
-    check("", "2 1, 3 1, 5 1, 6 1, 8 1").await;
+    check("", all).await;
     check("AND auto_service_id_1 > 0", all).await;
     roll_up_large(&store, START + 120).await;
     check("", all).await;
     check("AND auto_service_id_1 = 7", "7 1").await;
-    // The job has fallen behind, and its records still spare the search.
+    // The job has fallen behind.
     let late = query("requests", false, [START + 60, START + 3_600]);
-    let (statement, preflights) =
-        kit::with_preflights(&store, &late, START + 3_600, store.rollup_progress().await).await;
-    assert_eq!(result(&store, &statement.sql).await, all);
-    assert!(preflights.keys().any(|it| it.sql().contains("span_kinds")), "the records were not read");
+    assert_eq!(result_at(&store, &late, START + 3_600).await, all);
+    // A record of an earlier release, which a node finds when it starts.
     let forget = "ALTER TABLE rollup.manifest UPDATE span_kinds = '', stand_ins = '' WHERE 1";
     store.rows(&format!("{forget} SETTINGS mutations_sync = 1")).await.unwrap();
-    check("", all).await;
-    engine.stop().await;
-}
-
-#[tokio::test]
-async fn a_fleet_stays_large_while_its_rows_are_late() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    insert(&store, [(START, OBSERVED)]).await;
-    for (minutes, is_large) in [(1, true), (2, true), (15, true), (16, false)] {
-        let round = roll_up_large(&store, START + minutes * 60).await;
-        assert_eq!(round.progress.is_large, is_large, "after {minutes} minutes");
-    }
+    assert_eq!(result_at(&Store::embedded(&engine, 1), &late, START + 3_600).await, all);
     engine.stop().await;
 }
 
@@ -281,23 +259,13 @@ async fn probes_of_an_idle_service_do_not_make_metrics_join_spans() {
     engine.stop().await;
 }
 
-/// A search may run out of memory, and the querier then runs the statement without its result.
 #[tokio::test]
-async fn observed_spans_of_closed_minutes_do_not_count_if_the_search_of_the_open_ones_fails() {
+async fn observed_spans_of_closed_minutes_do_not_count_beside_those_of_the_open_ones() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     insert(&store, [(START, OBSERVED), (START, QUERIED), (START + 60, CONSUMED)]).await;
-    roll_up_large(&store, START + 60).await;
-    let (query, now_seconds) = (query("requests", false, [START, START + 120]), START + 90);
-    let mut state = StoreState { rollups: progress(&store, true).await, ..StoreState::default() };
-    let (_, preflights) = kit::in_state(&store, &query, now_seconds, state.clone()).await;
-    let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
-    for failed in preflights.keys() {
-        state.preflights = preflights.clone();
-        state.preflights.remove(failed);
-        let Ok(Compiled::Select(statement)) = compile_with(&query, &request, state.clone()) else { panic!() };
-        assert_eq!(result(&store, &statement.sql).await, "2 2", "without {}", failed.sql());
-    }
+    roll_up(&store, START + 60).await;
+    assert_eq!(result_at(&store, &query("requests", false, [START, START + 120]), START + 90).await, "2 2");
     engine.stop().await;
 }
 

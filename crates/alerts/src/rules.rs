@@ -26,7 +26,7 @@ const METRIC_BYTES_MAX: usize = 256;
 const TEMPLATES_MAX: usize = 64;
 /// Rows take some seconds to reach the store. A recorded value is never corrected, and SQL would take those
 /// seconds for a lull.
-const OFFSET_SECONDS_DEFAULT: u32 = 10;
+const OFFSET_SECONDS_DEFAULT: u32 = 20;
 const INTERVAL_SECONDS_DEFAULT: u32 = 60;
 /// The upper limit of all durations: 30 days.
 const SECONDS_MAX: u32 = 30 * 86_400;

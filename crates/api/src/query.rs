@@ -38,6 +38,10 @@ pub struct QueryResponse<R> {
     pub result: ResultSet<R>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
+    /// The Unix second at which request and flow counts and all rates end, if the query's range ends later.
+    /// The rows of the last seconds are still on their way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counted_until: Option<u32>,
     /// The Unix second from which request and flow counts are provisional: until their minute has closed,
     /// they may miss what only one side observed, but they include nothing twice. It is earlier while the
     /// rollups may lack late rows that this node has received.

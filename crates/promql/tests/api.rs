@@ -23,7 +23,6 @@ struct Scripted {
     metrics: Vec<Value>,
     samples: Vec<SampleRow>,
     statements: RefCell<Vec<String>>,
-    prefers_whole_minutes: bool,
 }
 
 impl Scripted {
@@ -84,42 +83,10 @@ impl Backend for Scripted {
     fn check_canceled(&self) -> Result<(), Error> {
         Ok(())
     }
-
-    fn prefers_whole_minutes(&self) -> bool {
-        self.prefers_whole_minutes
-    }
 }
 
 fn sample(id: i64, ms_ago: i64, value: f64) -> SampleRow {
     [id, (i64::from(NOW) * 1_000 - ms_ago) * 1_000, value.to_bits().cast_signed(), 0]
-}
-
-#[test]
-fn only_long_rates_and_searches_leave_out_the_open_minute_of_a_large_fleet() {
-    // `NOW` starts a minute, so the one before may not be complete yet.
-    let (time, start) = (NOW.to_string(), (NOW - 900).to_string());
-    let ends_early = |prefers_whole_minutes, endpoint, parameters: &[_]| {
-        let backend = Scripted { prefers_whole_minutes, ..Scripted::default() };
-        let has_info = backend.get(endpoint, parameters).unwrap().contains("its last 90 seconds");
-        let end = (NOW - 60).to_string();
-        (
-            backend.statements.take().iter().any(|it| it.contains("flow_metrics") && it.contains(&end)),
-            has_info,
-        )
-    };
-    for (is_large, query, expected) in [
-        (true, "rate(metaflow_requests_total[15m])", true),
-        (false, "rate(metaflow_requests_total[15m])", false),
-        (true, "rate(metaflow_requests_total[14m])", false),
-        (true, "increase(metaflow_requests_total[15m])", false),
-        (true, "rate(ingested_total[15m])", false),
-    ] {
-        assert_eq!(ends_early(is_large, "query", &[("query", query), ("time", &time)]), (expected, expected));
-    }
-    let search = [("match[]", "metaflow_requests_total"), ("start", &start), ("end", &time)];
-    for is_large in [false, true] {
-        assert_eq!(ends_early(is_large, "label/service/values", &search).0, is_large);
-    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ use jiff::{
     tz::{TimeZone, TimeZoneDatabase},
 };
 
-use crate::{Error, Request, StoreState, error::clip, selection::Literal};
+use crate::{Error, Options, Request, StoreView, error::clip, selection::Literal};
 
 /// Numbers below this are Unix seconds. The threshold is the year 5138 in seconds and March 1973 in
 /// milliseconds, so no realistic timestamp is ambiguous.
@@ -19,8 +19,8 @@ const SECONDS_END: u128 = 100_000_000_000;
 /// The current time and time zone of a query.
 pub(crate) struct Clock {
     pub(crate) now_seconds: u32,
-    /// How far back the tables reach.
-    pub(crate) store: StoreState,
+    pub(crate) store: StoreView,
+    pub(crate) options: Options,
     /// Applies to strings without an explicit offset.
     zone: TimeZone,
     /// Whether any timestamp depended on `zone`. If so, the zone is reported to the client.
@@ -36,12 +36,21 @@ impl Clock {
                     .hint("the timezone parameter must be an IANA name, e.g. Europe/Berlin")
             })?,
         };
-        let (now_seconds, store) = (request.now_seconds, StoreState::default());
-        Ok(Self { now_seconds, store, zone, zone_used: Cell::new(false) })
+        Ok(Self {
+            now_seconds: request.now_seconds,
+            store: StoreView::default(),
+            options: Options::default(),
+            zone,
+            zone_used: Cell::new(false),
+        })
     }
 
-    pub(crate) fn with_store(self, store: StoreState) -> Self {
+    pub(crate) fn with_store(self, store: StoreView) -> Self {
         Self { store, ..self }
+    }
+
+    pub(crate) fn with_options(self, options: Options) -> Self {
+        Self { options, ..self }
     }
 
     /// The time zone, if any timestamp in the query depended on it.

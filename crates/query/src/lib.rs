@@ -21,7 +21,6 @@ pub mod language;
 pub mod names;
 pub mod patterns;
 mod plan;
-mod preflight;
 mod re2;
 mod relation;
 mod render;
@@ -29,18 +28,17 @@ pub mod rollup;
 pub mod selection;
 mod sql;
 pub mod summaries;
-
-use metaflow_schema::retention::Retention;
+pub mod view;
 
 use clock::Clock;
 pub use error::{Error, Position};
 pub use plan::latest::{Look, Narrowed};
-pub use preflight::{Preflight, PreflightResults};
 pub use render::Regexes;
 pub use render::distributed::{DISTRIBUTED_SETTINGS, Remote, distributed, distributed_by_table};
 pub use selection::Selection;
 pub use sql::export::{Export, Format};
-pub use sql::{compile, compile_with};
+pub use sql::{compile, compile_for, compile_with};
+pub use view::StoreView;
 
 /// Maximum length of SQL, as of the other languages. A list of 25,000 pods fits.
 pub const QUERY_BYTES_MAX: usize = language::TEXT_BYTES_MAX;
@@ -62,22 +60,13 @@ pub struct Request<'a> {
     pub is_distributed: bool,
 }
 
-/// What the store holds, which decides the tables that a query reads.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StoreState {
-    pub retention: Retention,
-    /// `None` until the rollup job has run. Queries then read raw rows.
-    pub rollups: Option<rollup::Progress>,
-    pub preflights: PreflightResults,
-    /// Whether all shards are known to be in one region. Each region has its own IDs for the same names.
-    pub is_one_region: bool,
-    /// Whether a large fleet's open minutes may lack what only one side has begun to observe. That is far
-    /// cheaper, but only for readers that pass on the note which says so. A rule would never read again.
-    pub may_delay_one_sided: bool,
-    /// Whether a range that only has a start ends at `now()`. A rule is evaluated for a time in the past, and
-    /// must not count the rows that have been stored since.
+/// How the ranges of an SQL query are read.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Options {
+    /// Whether a range that only has a start ends at `now()`, as counted figures then do. A rule is evaluated
+    /// for a time in the past, and must not count the rows that have been stored since.
     pub ends_ranges_now: bool,
-    /// How far back an SQL query for the latest rows may be [`Narrowed`]. `None` reads its whole range.
+    /// How far back a query for the latest rows may be [`Narrowed`]. `None` reads its whole range.
     pub look: Option<Look>,
 }
 
@@ -105,20 +94,17 @@ pub struct Statement {
     pub notes: Vec<String>,
     /// To be validated before the statement runs.
     pub regexes: Regexes,
-    /// Queries whose results, in [`StoreState::preflights`], would make the statement cheaper.
-    pub preflights: Vec<Preflight>,
     /// Which rollups and raw tables counted rows come from, for `EXPLAIN`.
     pub reads: Vec<String>,
-    /// Set if the statement depends on [`StoreState::rollups`].
+    /// Set if the statement depends on [`StoreView::rollups`].
     pub freshness: Option<rollup::Freshness>,
     /// The shortest range of Unix seconds that has all rows that it reads. `None` if it only reads names.
     pub seconds: Option<std::ops::Range<i64>>,
     /// The part of that in which a loss of rows affects it.
     pub retained: rollup::Retained,
-    /// A warning if it lacks rows that were dropped to free disk space, which takes a preflight to know. It
-    /// is also among the `notes`.
+    /// A warning if it lacks rows that were dropped to free disk space. It is also among the `notes`.
     pub dropped: Option<String>,
-    /// Set if it lists the latest rows from only a part of its range; see [`StoreState::look`].
+    /// Set if it lists the latest rows from only a part of its range; see [`Options::look`].
     pub narrowed: Option<Narrowed>,
 }
 
@@ -187,7 +173,6 @@ impl Statement {
             limits,
             notes: vec![],
             regexes: Regexes::default(),
-            preflights: vec![],
             reads: vec![],
             freshness: None,
             seconds: None,

@@ -13,6 +13,7 @@ mod budget;
 mod compute;
 mod counting;
 mod derived;
+mod end;
 mod failures;
 mod filter;
 pub(crate) mod latest;
@@ -33,11 +34,12 @@ use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric, rollup::Rol
 
 use budget::Budget;
 use filter::Subjects as _;
+use parts::Sources;
 use range::Range;
 pub(crate) use value::is_text;
 
 use crate::{
-    ColumnKind, Error, Position, ROWS_MAX, Request, ResultColumn, Statement, StoreState,
+    ColumnKind, Error, Position, ROWS_MAX, Request, ResultColumn, Statement, StoreView,
     clock::Clock,
     render::{
         Registry, Sql,
@@ -46,6 +48,9 @@ use crate::{
     },
     selection::{Column, Order, Predicate, Selection},
 };
+
+/// Each pod costs a block of resources. In a longer list, it is cheaper to read the recent ones first.
+const LISTED_PODS_MAX: u64 = 300;
 
 /// State for planning one selection.
 struct Planner<'a> {
@@ -67,8 +72,7 @@ struct Planner<'a> {
     preferred: Option<Side>,
     /// See [`counting::names_servers`]. Only set together with `preferred`.
     names_servers: bool,
-    /// Whether hourly rollups stand in for the table's expired minutes.
-    reads_older_hours: bool,
+    sources: Sources,
     is_distributed: bool,
     needs: parts::Needs,
     /// The result columns planned so far.
@@ -78,11 +82,11 @@ struct Planner<'a> {
 impl Selection {
     /// Checks the selection against the catalog and renders it as a ClickHouse statement.
     pub fn compile(&self, request: &Request<'_>) -> Result<Statement, Error> {
-        self.compile_with(request, StoreState::default())
+        self.compile_with(request, StoreView::default())
     }
 
     /// Like [`Self::compile`], for a store in this state.
-    pub fn compile_with(&self, request: &Request<'_>, store: StoreState) -> Result<Statement, Error> {
+    pub fn compile_with(&self, request: &Request<'_>, store: StoreView) -> Result<Statement, Error> {
         let clock = Clock::new(request)?.with_store(store);
         compile(self, request, &clock).map(|statement| statement.with_final_notes(&clock))
     }
@@ -145,13 +149,13 @@ fn plan(
     let mut in_range = range::predicates(selection.range);
     let written = range::bounds(in_range.iter().chain(&selection.filter), clock);
     let width = selection.step.map(bucket::width_micros).transpose()?;
-    let chosen = source.table(written, width, clock, statement_budget);
+    let chosen = source.table(written, width, clock);
     in_range.extend(written.implied_end(chosen, clock));
     let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
     let range = range::bounds(filters.iter().copied(), clock);
     let plan_table = |table: &'static Table| {
         let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
-        let plan_for = |preferred, names_servers, reads_older_hours| {
+        let plan_for = |preferred, names_servers, sources| {
             let budget = statement_budget.clone();
             let mut registry = Registry::default();
             registry.is_distributed = request.is_distributed;
@@ -170,7 +174,7 @@ fn plan(
                 is_aggregated: is_aggregated || selection.is_grouped(),
                 preferred,
                 names_servers,
-                reads_older_hours,
+                sources,
                 is_distributed: request.is_distributed,
                 needs: parts::Needs::default(),
                 outputs: vec![],
@@ -178,14 +182,16 @@ fn plan(
             planner.plan(&filters).map(|(plan, notes)| (plan, budget, notes))
         };
         // The side depends on the columns that the query uses, which are only known after planning.
-        let (mut plan, mut budget, mut notes) = plan_for(None, false, false)?;
-        if let Some(side) = counting::preferred_side(source.family, &plan, is_aggregated) {
-            let names_servers = counting::names_servers(source.family, &plan);
-            (plan, budget, notes) = plan_for(Some(side), names_servers, false)?;
-            // What a rate is divided by depends on the rollups, which are chosen last.
-            if parts::reads_older_hours(&plan, range, clock) {
-                (plan, budget, notes) = plan_for(Some(side), names_servers, true)?;
-            }
+        let (mut plan, mut budget, mut notes) = plan_for(None, false, Sources::default())?;
+        let preferred = counting::preferred_side(source.family, &plan, is_aggregated);
+        let names_servers = preferred.is_some() && counting::names_servers(source.family, &plan);
+        if preferred.is_some() {
+            (plan, budget, notes) = plan_for(preferred, names_servers, Sources::default())?;
+        }
+        // What a rate is divided by depends on the tables, which are chosen last.
+        let sources = Sources::of(&plan, range, clock);
+        if sources != Sources::default() {
+            (plan, budget, notes) = plan_for(preferred, names_servers, sources)?;
         }
         let of_table = [widened.flatten(), source.note(range, width.is_some(), table)];
         Ok::<_, Error>((plan, budget, Vec::from_iter(of_table.into_iter().flatten().chain(notes))))
@@ -267,8 +273,9 @@ impl<'a> Planner<'a> {
             .collect::<Result<Vec<_>, _>>()?;
         self.check_order(&order)?;
         self.needs.sorts_by_name = order.iter().any(|order| order.looked_up);
-        self.registry.may_have_many_pods =
-            self.grouped && self.is_large() && self.named_servers(self.table, filter.as_ref()).is_none();
+        self.registry.may_have_many_pods = (self.grouped || limit > LISTED_PODS_MAX)
+            && self.named_servers(self.table, filter.as_ref()).is_none();
+        self.record_end();
         let filter = self.read_rows(filters, filter)?;
         let span_note = self.finish_spans(filter.as_ref());
         let rate_notes = self.rate_notes(filters);

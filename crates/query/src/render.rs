@@ -124,6 +124,7 @@ impl Sql {
         let never_zero = match other {
             Self::Integer(number) => number != 0,
             Self::Float(number) => number != 0.0,
+            Self::Call("greatest", ref operands) => operands.contains(&Self::Integer(1)),
             _ => false,
         };
         if never_zero {

@@ -11,18 +11,16 @@ pub mod unreachable;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use metaflow_schema::Type;
+use metaflow_schema::{Table, Type};
 
-use crate::render::counting::{
-    self, Seconds,
-    clients::Clients,
-    stand_ins::{Search, SpanSource, Wanted},
+pub use crate::render::counting::{
+    Side, findings::Findings, open::choice as open_sides, spans::Spans, stand_ins::StandIns,
 };
-pub use crate::render::counting::{Side, open::continues_sides, spans::Spans, stand_ins::StandIns};
-pub use add_up::{
-    Servers, Sources, StoredSpans, add_up_minutes, add_up_period, copy_period, has_peers_to_name,
-    sources_with_rows,
+use crate::render::{
+    counting::{self, Generations, Links, Seconds, clients::Clients, open},
+    peers,
 };
+pub use add_up::{Servers, Sources, add_up_minutes, add_up_period, copy_period, sources_with_rows};
 
 /// How far the rollups reach, in Unix seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,9 +32,6 @@ pub struct Progress {
     /// The start and the end of the minutes whose late rows the job has not caught up with. Both are 0 if
     /// there are none.
     pub stale: (u32, u32),
-    /// Whether a recent minute has so many rows that queries rely on what the job has recorded of spans and
-    /// sides. Otherwise they search for themselves, and late spans count at once.
-    pub is_large: bool,
     /// The first closed minute for which a node has just inserted rows, which the job may not have seen.
     pub late_since: Option<u32>,
 }
@@ -44,6 +39,8 @@ pub struct Progress {
 /// What a statement's counts are subject to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Freshness {
+    /// The Unix second at which the figures end, if their range ends later.
+    pub counted_until: Option<u32>,
     /// From this Unix second on, the job has yet to see some rows: counts may be too low, but never too high.
     pub provisional_since: Option<u32>,
     /// A warning, if the rollups are behind in the statement's range.
@@ -52,8 +49,6 @@ pub struct Freshness {
     pub warnings: BTreeSet<String>,
     /// A note, if rows from [`Progress::late_since`] on wait for the job.
     pub late: Option<String>,
-    /// Whether the statement makes use of [`crate::StoreState::may_delay_one_sided`].
-    pub delays_one_sided: bool,
     /// See [`crate::Statement::seconds`].
     pub seconds: Option<Range<i64>>,
     pub retained: Retained,
@@ -91,16 +86,9 @@ impl Freshness {
         self.lag = self.lag.take().or(other.lag);
         self.warnings.extend(other.warnings);
         self.late = self.late.take().or(other.late);
-        self.delays_one_sided |= other.delays_one_sided;
+        self.counted_until = self.counted_until.into_iter().chain(other.counted_until).min();
         self.seconds = hull(self.seconds.take(), other.seconds);
         self.retained.merge(other.retained);
-    }
-
-    /// A note for each kind of rows that wait for the job.
-    pub fn delays(&self) -> Vec<String> {
-        const ONE_SIDED: &str = "on a fleet this large, rare traffic that only one side observes appears \
-                                 when its minute has closed";
-        self.late.iter().cloned().chain(self.delays_one_sided.then(|| ONE_SIDED.to_owned())).collect()
     }
 }
 
@@ -115,7 +103,7 @@ pub fn within(range: &Range<u32>) -> String {
 }
 
 /// An expression for the Unix second at which a row's minute starts.
-pub fn start_of_minute(table: &metaflow_schema::Table) -> &'static str {
+pub fn start_of_minute(table: &Table) -> &'static str {
     match table.columns().iter().find(|it| it.name == "time").map(|it| it.cells) {
         // ClickHouse divides unsigned numbers twice as fast as the signed ones inside these types.
         Some(Type::Micros) => "toUInt32(intDiv(reinterpretAsUInt64(time), 60000000) * 60)",
@@ -125,25 +113,34 @@ pub fn start_of_minute(table: &metaflow_schema::Table) -> &'static str {
 }
 
 /// A statement whose result is for [`Spans::parse`].
-pub fn find_spans(table: &metaflow_schema::Table, range: &Range<u32>) -> String {
-    Spans::preflight(table, &seconds(range), "1")
+pub fn find_spans(table: &Table, range: &Range<u32>) -> String {
+    Spans::select(table, &seconds(range))
 }
 
 /// A statement whose result is for [`StandIns::parse`], given the result of [`find_spans`]. It
 /// compares the spans of all tables with the agents' rows in `metrics`.
-pub fn find_stand_ins(metrics: &'static metaflow_schema::Table, range: &Range<u32>, spans: Spans) -> String {
-    let (wanted, source) = (Wanted::Unobserved, SpanSource::All);
-    Search { wanted, source, metrics, range: &seconds(range), servers: "1", filter: "1", spans }.preflight()
+pub fn find_stand_ins(metrics: &'static Table, range: &Range<u32>, spans: Spans) -> String {
+    StandIns::select(metrics, &seconds(range), spans)
 }
 
-/// A statement whose result is for [`StoredSpans::from`].
-pub fn find_dropped_spans(table: &metaflow_schema::Table) -> String {
+/// A statement whose result is for [`Sources::spans_from`].
+pub fn find_dropped_spans(table: &Table) -> String {
     StandIns::dropped_until(table)
 }
 
 /// A statement whose result is 1 if agents have clients that spans may name.
-pub fn find_unnamed_clients(table: &'static metaflow_schema::Table, range: &Range<u32>) -> String {
-    Clients { table, range: &seconds(range), servers: "1" }.preflight()
+pub fn find_unnamed_clients(table: &'static Table, range: &Range<u32>) -> String {
+    Clients { table, range: &seconds(range), servers: "1" }.select_any()
+}
+
+/// A statement whose result is for [`Findings::nameable_links`].
+pub fn count_nameable_links(tables: &[&'static Table], range: &Range<u32>) -> String {
+    peers::count_nameable(tables, &seconds(range))
+}
+
+/// A statement for the [`open_sides::Link`]s of the open minutes in a range.
+pub fn select_open_links(table: &'static Table, range: &Range<u32>, is_distributed: bool) -> String {
+    open::select_links(Links(table), &seconds(range), Generations::Published { is_distributed })
 }
 
 pub use counting::name as table_name;

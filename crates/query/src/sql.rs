@@ -18,13 +18,9 @@ mod tokens;
 use sqlparser::tokenizer::{Location, Span};
 
 use crate::{
-    Compiled, Error, Limits, Position, ROWS_DEFAULT, Request, ResultColumn, StoreState, Value,
+    Compiled, Error, Limits, Options, Position, ROWS_DEFAULT, Request, ResultColumn, StoreView, Value,
     clock::Clock,
-    plan::{
-        latest::{self, Decision},
-        query::Composer,
-        range,
-    },
+    plan::{latest, query::Composer, range},
     relation::Query,
     render::derived,
     selection::Selection,
@@ -34,12 +30,23 @@ use statement::{Explain, Statement};
 
 /// Compiles one SQL statement, for a store with the default retention and no rollups.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    compile_with(sql, request, StoreState::default())
+    compile_with(sql, request, StoreView::default())
 }
 
 /// Like [`compile`], for a store in this state.
-pub fn compile_with(sql: &str, request: &Request<'_>, store: StoreState) -> Result<Compiled, Error> {
-    compile_statement(sql, request, store).map_err(|error| suggest_quoting(sql, error))
+pub fn compile_with(sql: &str, request: &Request<'_>, store: StoreView) -> Result<Compiled, Error> {
+    compile_for(sql, request, store, Options::default())
+}
+
+/// Like [`compile_with`], with these options.
+pub fn compile_for(
+    sql: &str,
+    request: &Request<'_>,
+    store: StoreView,
+    options: Options,
+) -> Result<Compiled, Error> {
+    let clock = Clock::new(request)?.with_store(store).with_options(options);
+    compile_statement(sql, request, &clock).map_err(|error| suggest_quoting(sql, error))
 }
 
 impl Selection {
@@ -52,29 +59,22 @@ impl Selection {
     }
 }
 
-fn compile_statement(sql: &str, request: &Request<'_>, store: StoreState) -> Result<Compiled, Error> {
-    let clock = Clock::new(request)?.with_store(store);
+fn compile_statement(sql: &str, request: &Request<'_>, clock: &Clock) -> Result<Compiled, Error> {
     let compiled = match statement::parse(sql)? {
         Statement::Query { query, explain, series_limits } => {
-            let composer = Composer::new(request, &clock, matches!(explain, Some(Explain::Plan)));
+            let composer = Composer::new(request, clock, matches!(explain, Some(Explain::Plan)));
             let (mut query, rows) =
-                Context::new(request, &clock).statement(&query, &composer, &series_limits)?;
-            let decision = match &mut query {
-                Query::Table(selection) if explain.is_none() => latest::narrow(selection, request, &clock),
-                _ => Decision::Whole,
+                Context::new(request, clock).statement(&query, &composer, &series_limits)?;
+            let narrowed = match &mut query {
+                Query::Table(selection) if explain.is_none() => latest::narrow(selection, request, clock),
+                _ => None,
             };
-            let mut statement = composer.statement(query, rows)?;
-            match decision {
-                Decision::Whole => {}
-                Decision::Narrowed(narrowed) => statement.narrowed = Some(narrowed),
-                Decision::Pending(preflight) => statement.preflights = vec![preflight],
-            }
-            explained(statement, explain)
+            explained(crate::Statement { narrowed, ..composer.statement(query, rows)? }, explain)
         }
-        Statement::Show(show) => show::compile(&show, request, &clock)?,
+        Statement::Show(show) => show::compile(&show, request, clock)?,
     };
     Ok(match compiled {
-        Compiled::Select(statement) => Compiled::Select(statement.with_final_notes(&clock)),
+        Compiled::Select(statement) => Compiled::Select(statement.with_final_notes(clock)),
         catalog @ Compiled::Catalog { .. } => catalog,
     })
 }

@@ -502,7 +502,7 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
 );
 
 /// All tables. A backup copies them in this order, so a table that publishes rows precedes them.
-pub static TABLES: [&Table; 29] = [
+pub static TABLES: [&Table; 30] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -532,4 +532,5 @@ pub static TABLES: [&Table; 29] = [
     &rollup::APPLICATION_1D,
     &summaries::DAYS,
     &summaries::SUMMARIES,
+    &rollup::OPEN_MINUTES,
 ];

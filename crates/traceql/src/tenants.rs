@@ -74,10 +74,6 @@ impl language::Backend for Restricted<'_> {
     fn retention(&self) -> Retention {
         self.backend.retention()
     }
-
-    fn prefers_whole_minutes(&self) -> bool {
-        self.backend.prefers_whole_minutes()
-    }
 }
 
 impl Backend for Restricted<'_> {

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use metaflow_query::{Export, Format, Request, StoreState, compile};
+use metaflow_query::{Export, Format, Request, StoreView, compile};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let request = Request {
@@ -18,5 +18,5 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let (sql, value) = text.split_once('\0').unwrap_or((&text, ""));
     let (sql, parameters) = (sql.to_owned(), vec![("a".to_owned(), value.to_owned())]);
     let export = Export { sql, database: None, timezone: None, format: Format::CSV, parameters };
-    drop(export.compile(request.now_seconds, false, StoreState::default()));
+    drop(export.compile(request.now_seconds, false, StoreView::default()));
 });

@@ -10,10 +10,10 @@ use metaflow_promql::rules::{GroupData, into_series};
 use metaflow_promql::{Evaluation, Series};
 use metaflow_query::language::{Backend, Error};
 use metaflow_quota::Principal;
-use tokio::{sync::SemaphorePermit, time::Instant};
+use tokio::sync::SemaphorePermit;
 
 use super::outage::{CATCH_UP_SECONDS_MAX, Outage};
-use super::{Caveats, Context, Reader, Source, base_url, checks, lock};
+use super::{Caveats, Context, Source, base_url, checks, lock};
 use crate::clock;
 
 /// The principals of users' rules. With one for each group, an editor could evade a suspension.
@@ -40,7 +40,6 @@ pub(super) struct Queries<'a, S> {
     pub(super) is_builtin: bool,
     /// In Unix seconds, with the group's offset.
     pub(super) time: u32,
-    pub(super) started: Instant,
 }
 
 impl<S: Source> Queries<'_, S> {
@@ -81,8 +80,8 @@ impl<S: Source> Queries<'_, S> {
                 read.await.map(to_series)
             }
             Language::Sql => {
-                let (reader, _permit) = self.admit(SQL_RULES).await;
-                source.sql(reader, &text, self.time).await
+                let (principal, _permit) = self.admit(SQL_RULES).await;
+                source.sql(principal, &text, self.time).await
             }
             Language::Check => {
                 return checks::measure(Check::parse(&text)?, inspector, fleet, self.time).await;
@@ -121,18 +120,18 @@ impl<S: Source> Queries<'_, S> {
         &self,
         work: impl FnOnce(&mut GroupData, &dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Caveats), String> {
-        let ((reader, _permit), data) = (self.admit(OTHER_RULES).await, Arc::clone(self.data));
-        self.ctx.source.read(reader, move |backend| work(&mut lock(&data), backend)).await
+        let ((principal, _permit), data) = (self.admit(OTHER_RULES).await, Arc::clone(self.data));
+        self.ctx.source.read(principal, move |backend| work(&mut lock(&data), backend)).await
     }
 
     /// Waits for a slot. Users' rules are charged to `name`, and never delay the built-in ones.
-    async fn admit(&self, name: &str) -> (Reader, Option<SemaphorePermit<'_>>) {
+    async fn admit(&self, name: &str) -> (Principal, Option<SemaphorePermit<'_>>) {
         let (principal, slots) = if self.is_builtin {
             (Principal::system(), &self.ctx.builtin_queries)
         } else {
             (Principal::named(name), &self.ctx.user_queries)
         };
-        (Reader { principal, started: self.started }, slots.acquire().await.ok())
+        (principal, slots.acquire().await.ok())
     }
 }
 

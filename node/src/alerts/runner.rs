@@ -110,8 +110,8 @@ impl<S: Source> Runner<S> {
         self.evaluated_at = now;
         self.end_removed();
         let (rules, data) = (Arc::clone(&self.rules), Arc::clone(&self.data));
-        let (time, started) = (now.saturating_sub(offset), Instant::now());
-        let queries = Queries { ctx: &group.ctx, data: &data, is_builtin, time, started };
+        let time = now.saturating_sub(offset);
+        let queries = Queries { ctx: &group.ctx, data: &data, is_builtin, time };
         self.recorded_ms = queries.time_ms();
         queries.prefetch(&rules).await;
         for rule in rules.iter() {

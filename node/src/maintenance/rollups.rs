@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::store::{Error, RollupJob, RollupRound, TURN_SECONDS};
+use metaflow_query::view::{seconds_to_next_window, window_end};
 use tokio::time::{Instant, sleep};
 
 use super::{Maintenance, Step};
@@ -14,6 +15,8 @@ use crate::clock;
 const ROUND_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// While it works off a backlog, the job rests this many times as long as it has worked.
 const BACKLOG_PAUSE_FACTOR: u32 = 1;
+/// It rests at least this many times as long as it has worked on the open minutes.
+const WINDOW_PAUSE_FACTOR: u32 = 4;
 /// Any node may run the job when the rollups are this far behind.
 const TAKEOVER_SECONDS: u32 = 120;
 
@@ -45,19 +48,35 @@ impl Maintenance {
         }
     }
 
+    /// Decides on the open minutes after each window, until aborted. Readers have that done for an embedded
+    /// engine. `owns` is as above, so a minute stays with one node until it has closed.
+    pub(crate) async fn decide_windows(&self, owns: impl Fn(u32) -> bool) {
+        if self.store.is_embedded() || !self.store.topology().own.is_first() {
+            return;
+        }
+        loop {
+            sleep(Duration::from_secs(seconds_to_next_window(clock::seconds()).into())).await;
+            let (until, started) = (window_end(clock::seconds()), Instant::now());
+            let result = if owns(until.next_multiple_of(60)) {
+                self.store.decide_open_minutes(until).await
+            } else {
+                Ok(())
+            };
+            self.record(Step::OpenMinutes, result);
+            sleep(started.elapsed() * WINDOW_PAUSE_FACTOR).await;
+        }
+    }
+
     /// Returns the time until the next round.
     async fn round(&self, job: &mut Job, owns: &impl Fn(u32) -> bool) -> Result<Duration, Error> {
         let now = self.store.seconds().await? + clock::lead_seconds("rollups");
         let (until, seconds) = RollupJob::closed_until(now);
         let started = Instant::now();
         let rest_of_minute = || Duration::from_secs(seconds.into()).saturating_sub(started.elapsed());
-        let is_behind = job.reached + TAKEOVER_SECONDS < until
-            && self
-                .store
-                .rollup_progress()
-                .await
-                .is_some_and(|it| it.minutes_until + TAKEOVER_SECONDS < until);
-        let has_never_run = job.reached == 0 && self.store.known_rollup_progress().is_none();
+        let may_be_behind = job.reached + TAKEOVER_SECONDS < until;
+        let progress = if may_be_behind { self.store.rollup_progress().await } else { None };
+        let is_behind = progress.is_some_and(|progress| progress.minutes_until + TAKEOVER_SECONDS < until);
+        let has_never_run = job.reached == 0 && progress.is_none();
         if is_behind && self.store.is_backlog_taken() {
             return Ok(Duration::from_secs(TURN_SECONDS).min(rest_of_minute()));
         }
@@ -68,6 +87,10 @@ impl Maintenance {
             return Ok(ROUND_INTERVAL_MIN.min(rest_of_minute()));
         }
         let round = self.run_job(job, until, is_behind).await?;
+        if round.minutes > 0 && !self.store.is_embedded() {
+            // The open minutes continue the sides of the last closed one.
+            self.record(Step::OpenMinutes, self.store.decide_open_minutes(window_end(now)).await);
+        }
         job.reached = round.progress.minutes_until;
         job.settled = (round.is_sweep && !round.has_backlog).then_some(until);
         let mut status = self.lock();

@@ -160,7 +160,9 @@ fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::J
     let owns = move |turn| peers.placement().job_owner(turn).is_none_or(|owner| owner == own);
     tokio::spawn(async move {
         let rollups = maintenance.clone().roll_up(demand, |until| owns(until / 60));
-        tokio::join!(rollups, maintenance.summarize(|hour| owns(hour / 3_600)));
+        let windows = maintenance.decide_windows(|until| owns(until / 60));
+        let summaries = maintenance.clone().summarize(|hour| owns(hour / 3_600));
+        tokio::join!(rollups, windows, summaries, maintenance.store.follow_view());
     })
 }
 

@@ -4,7 +4,6 @@ use std::{ops::Range, pin::pin};
 
 use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
-    continues_sides,
     observations::{self, Comparison, Difference, Observation},
     sides::{Chooser, Departure, Restarts},
 };
@@ -96,9 +95,6 @@ impl<'a> Comparer<'a> {
             .await?;
         }
         chooser.choose(&of_server, &mut departures);
-        if continues_sides(table) {
-            departures.extend(chooser.two_sided_links(differences, &departures));
-        }
         Ok(departures.into_iter().map(|it| (table.number, it)).collect())
     }
 
@@ -114,7 +110,7 @@ impl<'a> Comparer<'a> {
 }
 
 /// Streams a result whose binary rows have a fixed length.
-async fn stream_rows<const BYTES: usize>(
+pub(super) async fn stream_rows<const BYTES: usize>(
     store: &Store,
     sql: String,
     missing: &MissingShards,

@@ -9,9 +9,9 @@ use std::{
 };
 
 use metaflow_query::rollup::{
-    Servers, Sources, Spans, StandIns, StoredSpans, add_up_minutes,
+    Findings, Servers, Sources, add_up_minutes,
     aliases::Alias,
-    find_dropped_spans, find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name, observations,
+    find_dropped_spans, observations,
     sides::{APART_SECONDS, Departure, LATE_SECONDS},
     start_of_minute, table_name, unreachable, within,
 };
@@ -21,7 +21,7 @@ use metaflow_schema::{
     retention::KEPT_SECONDS,
     rollup::{COUNTED_TABLES, INPUT_TABLES, ROLLUPS, Rollup},
     tables::{
-        APPLICATION_MAP_1S, SPANS,
+        SPANS,
         rollup::{APPLICATION_1M, DEPARTURES, MANIFEST},
         sides::BOUNDARY_SECONDS,
     },
@@ -30,12 +30,9 @@ use metaflow_schema::{
 use super::{
     Error, MINUTE, MissingShards, Store, aliases,
     comparison::{Comparer, Departures},
-    number, qualified, row, rows_disappeared,
+    findings, number, qualified, row, rows_disappeared,
     schedule::{self, Inputs, Published},
 };
-
-/// The default range of pages.
-const PEAK_SECONDS: u32 = 15 * MINUTE;
 
 const _: () = assert!(
     schedule::BATCH_SECONDS_MAX + 3 * APART_SECONDS + LATE_SECONDS <= observations::RANGE_SECONDS_MAX,
@@ -52,9 +49,8 @@ struct Minute {
     /// The spans of the adjacent minutes that may be the callers or servers of this minute's.
     adjacent_spans: u64,
     aliases: Vec<Alias>,
-    /// The manifest's columns of these names. They describe all minutes that were added up together.
-    span_kinds: String,
-    stand_ins: String,
+    /// They describe all minutes that were added up together.
+    findings: Findings,
 }
 
 /// The raw rows that a minute is added up from.
@@ -107,10 +103,8 @@ pub(super) async fn compute(
     ensure_still_stored(store, &minutes, until, missing).await?;
     let missing = missing.names().len();
     let line = |(start, minute): (&u32, &Minute)| {
-        let (Minute { inputs, span_kinds, stand_ins, .. }, digest) = (minute, minute.digest());
-        format!(
-            "{start}\t{MINUTE}\t{generation}\t{inputs:?}\t{digest}\t{missing}\t{span_kinds}\t{stand_ins}\n"
-        )
+        let (Minute { inputs, findings, .. }, digest) = (minute, minute.digest());
+        format!("{start}\t{MINUTE}\t{generation}\t{inputs:?}\t{digest}\t{missing}\t{findings}\n")
     };
     store.insert_lines(&MANIFEST, minutes.iter().map(line).collect()).await?;
     Ok(minutes.len())
@@ -156,13 +150,6 @@ async fn compare(
     Ok(departures)
 }
 
-/// The most per-second rows of requests in one of the minutes before `until`. The last one alone is nearly
-/// empty while ingestion is behind, which is when the store can least afford the plans of a small fleet.
-pub(super) async fn peak_second_rows(store: &Store, until: u32) -> Result<u64, Error> {
-    let recent = schedule::published(store, &(until.saturating_sub(PEAK_SECONDS)..until)).await?;
-    Ok(recent.values().map(|it| it.inputs[index(&APPLICATION_MAP_1S)]).max().unwrap_or(0))
-}
-
 async fn add_up(
     store: &Store,
     rollup: &Rollup,
@@ -173,25 +160,29 @@ async fn add_up(
 ) -> Result<(), Error> {
     let Rollup { raw_seconds, raw_minutes, .. } = *rollup;
     let first = if source == Source::Seconds { raw_seconds } else { raw_minutes };
-    let spans = stored_spans(store, (first, range), missing, minutes).await?;
+    let found = findings::find(store, first, range, missing).await?;
+    minutes.range_mut(range.clone()).for_each(|(_, minute)| minute.findings.merge(&found));
+    let mut spans_from = 0;
+    if found.need_join() {
+        spans_from =
+            number(&store.rows_of_shards(&find_dropped_spans(first), missing).await?.concat().concat())?;
+    }
+    // Spans have no departures.
+    let without_spans = Findings { nameable_links: found.nameable_links, ..Findings::default() };
     let parts = match source {
-        Source::Seconds | Source::Minutes => vec![(first, Servers::All, spans)],
+        Source::Seconds | Source::Minutes => vec![(first, Servers::All, &found)],
         // Rows that are computed from single requests cannot be divided between two statements.
-        Source::Mixed if spans.names_clients => {
-            vec![(raw_seconds, Servers::All, spans)]
-        }
+        Source::Mixed if found.names_clients => vec![(raw_seconds, Servers::All, &found)],
         Source::Mixed => vec![
-            (raw_minutes, Servers::WithSameDepartures, spans),
-            // Spans have no departures.
-            (raw_seconds, Servers::WithOtherDepartures, StoredSpans::default()),
+            (raw_minutes, Servers::WithSameDepartures, &found),
+            (raw_seconds, Servers::WithOtherDepartures, &without_spans),
         ],
     };
-    let names_peers = !store.rows_of_shards(&has_peers_to_name(first, range), missing).await?.is_empty();
-    for (table, servers, spans) in parts {
+    for (table, servers, findings) in parts {
         let (across_shards, is_distributed) = (&store.across_shards(missing), store.is_distributed());
-        let sources = Sources { table, range: range.clone(), servers, across_shards, is_distributed, spans };
-        let target = qualified(rollup.minutes);
-        let sql = add_up_minutes(rollup, &target, &sources, generation, names_peers);
+        let range = range.clone();
+        let sources = Sources { table, range, servers, across_shards, is_distributed, findings, spans_from };
+        let sql = add_up_minutes(rollup, &qualified(rollup.minutes), &sources, generation);
         store.insert_selected(&store.across_own_region(&sql, missing)).await?;
     }
     Ok(())
@@ -231,7 +222,7 @@ impl Minute {
         let [seconds, minutes] = tables.map(index);
         // An agent that was away for long only has per-minute rows.
         if self.inputs[seconds] == 0 || self.volumes[seconds] < self.volumes[minutes] {
-            return (self.inputs[minutes] > 0).then_some(Source::Minutes);
+            return findings::has_rows(rollup, &self.inputs).then_some(Source::Minutes);
         }
         // One that was killed has lost its last ones.
         if !self.is_complete(rollup) || self.inputs[seconds] <= second_rows_max {
@@ -245,11 +236,7 @@ impl Minute {
     }
 }
 
-fn has_spans(table: &Table) -> bool {
-    table.field("span_role").is_some()
-}
-
-fn index(table: &Table) -> usize {
+pub(super) fn index(table: &Table) -> usize {
     INPUT_TABLES.iter().position(|it| it.number == table.number).expect("rollups read counted tables")
 }
 
@@ -351,41 +338,6 @@ async fn add_up_failed_connections(
     let target = qualified(&APPLICATION_1M);
     let sql = unreachable::add_up(&target, range, generation, &store.across_shards(missing));
     store.insert_selected(&sql).await
-}
-
-/// Also records them in the minutes.
-async fn stored_spans(
-    store: &Store,
-    (table, range): (&'static Table, &Range<u32>),
-    missing: &MissingShards,
-    minutes: &mut BTreeMap<u32, Minute>,
-) -> Result<StoredSpans, Error> {
-    if !has_spans(table) {
-        return Ok(StoredSpans::default());
-    }
-    let result =
-        async |sql: String| store.rows_of_shards(&sql, missing).await.map(|rows| rows.concat().pop());
-    let (own, stored) = (result(find_spans(table, range)).await?, result(find_spans(&SPANS, range)).await?);
-    let names_clients = Spans::has_unobserved_callers(stored.as_deref())
-        && result(find_unnamed_clients(table, range)).await?.is_some_and(|it| it == "1");
-    let kinds = [&own, &stored].map(|it| Spans::parse(it.as_deref()));
-    let stand_ins = match kinds[0].max(kinds[1]) {
-        Spans::None => StandIns::none(),
-        all => result(find_stand_ins(table, range, all))
-            .await?
-            .map(|it| StandIns::parse(&it))
-            .unwrap_or_default(),
-    };
-    if let Some(stored) = stored.filter(|_| stand_ins.is_known()) {
-        for (_, minute) in minutes.range_mut(range.clone()) {
-            (minute.span_kinds, minute.stand_ins) = (stored.clone(), stand_ins.to_string());
-        }
-    }
-    let mut from = 0;
-    if names_clients || stand_ins.need_join() {
-        from = number(&result(find_dropped_spans(table)).await?.unwrap_or_default())?;
-    }
-    Ok(StoredSpans { kinds, names_clients, stand_ins, from })
 }
 
 fn departure_line((table, departure): &(u32, Departure), generation: u64) -> String {

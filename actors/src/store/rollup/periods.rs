@@ -46,7 +46,7 @@ async fn compute_due(store: &Store, period: Period, until: u32) -> Result<(usize
     let mut lines = String::new();
     for &(start, digest) in due {
         let inputs = add_up(store, period, start, generation).await?;
-        lines += &format!("{start}\t{width}\t{generation}\t{inputs:?}\t{digest}\t0\t\t\n");
+        lines += &format!("{start}\t{width}\t{generation}\t{inputs:?}\t{digest}\t0\t\t\t[]\n");
     }
     store.insert_lines(&MANIFEST, lines).await?;
     Ok((due.len(), later.first().map(|(start, _)| *start)))

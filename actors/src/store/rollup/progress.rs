@@ -5,80 +5,45 @@
 //! a minute again, queries read raw rows from it on. They do the same for a minute that was computed without
 //! a shard that they reach.
 
-use std::{sync::PoisonError, time::Duration};
-
 use metaflow_query::rollup::{Progress, table_name};
 use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
-use tokio::time::Instant;
+use tokio::time::timeout;
 
 use super::{
-    Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, Part, RANDOM_BITS, RECENCY, Store,
-    late::LateMinutes, number, row,
+    Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, Part, RANDOM_BITS, RECENCY, Store, number,
+    row, view::TIMEOUT,
 };
 
 /// The fields of the latest row.
 pub(super) const LATEST: &str = "argMax(minutes_until, version), argMax(hours_until, version), \
-     argMax(stale_from, version), argMax(stale_until, version), argMax(is_large, version)";
-/// Lets the queries of one page share a lookup. An older value only makes them read more raw rows.
-const TTL: Duration = Duration::from_secs(1);
-/// Enough to find out that a region is unreachable.
-const TIMEOUT: Duration = Duration::from_secs(5);
+     argMax(stale_from, version), argMax(stale_until, version)";
 /// Regions notice each other's late rows well within this time. Later differences come from their retention.
 const CATCH_UP_SECONDS: u32 = 900;
-
-/// The last result of [`Store::rollup_progress`].
-#[derive(Debug, Default)]
-pub(in crate::store) struct CachedProgress {
-    last: std::sync::Mutex<Option<Progress>>,
-    /// When it was read, and without which shards. Concurrent callers wait for this lock.
-    read: tokio::sync::Mutex<Option<(Instant, Vec<String>)>>,
-    pub(super) late: LateMinutes,
-}
 
 impl Store {
     /// The last known progress, without a request.
     pub fn known_rollup_progress(&self) -> Option<Progress> {
-        let last = *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.map(|it| Progress { late_since: self.late_since(), ..it })
+        self.known_view().rollups
     }
 
     /// How far the rollups reach, or `None` if the job has never run in one of the regions. If the store does
     /// not respond, this is the last known value.
     pub async fn rollup_progress(&self) -> Option<Progress> {
-        self.rollup_progress_or(None).await
-    }
-
-    /// Like [`Self::rollup_progress`], but returns `unknown` if the store does not respond and no earlier
-    /// value can be trusted.
-    pub(crate) async fn rollup_progress_or(&self, unknown: Option<Progress>) -> Option<Progress> {
-        let refresh = async {
-            let mut read = self.shared.rollups.read.lock().await;
-            let regions = self.topology().missing_shards();
-            if read.as_ref().is_none_or(|(time, known)| time.elapsed() >= TTL || *known != regions) {
-                let progress = self.read_progress().await.ok()?;
-                *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner) = progress;
-                *read = Some((Instant::now(), regions));
-            }
-            Some(())
-        };
-        if tokio::time::timeout(TIMEOUT, refresh).await.ok().flatten().is_some() {
-            return self.known_rollup_progress();
+        match timeout(TIMEOUT, self.read_progress()).await {
+            Ok(Ok(progress)) => progress.map(|read| Progress { late_since: self.late_since(), ..read }),
+            // Regions that have just met again may disagree.
+            _ => self.known_rollup_progress().filter(|_| !self.is_distributed()),
         }
-        // Regions that have just met again may disagree.
-        self.known_rollup_progress().filter(|_| !self.is_distributed()).or(unknown)
     }
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
         let Progress { minutes_until, hours_until, stale: (from, until), .. } = *progress;
-        let large = u8::from(progress.is_large);
-        let line = &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\t{large}\n");
+        let line = &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\n");
         let insert = |server: Self| async move { server.insert_lines(&PROGRESS, line.clone()).await };
-        self.mirrored(Part::Rollups.into(), insert).await?;
-        *self.shared.rollups.read.lock().await = None;
-        Ok(())
+        self.mirrored(Part::Rollups.into(), insert).await
     }
 
-    async fn read_progress(&self) -> Result<Option<Progress>, Error> {
+    pub(super) async fn read_progress(&self) -> Result<Option<Progress>, Error> {
         let (missing, by_region) =
             (MissingShards::default(), if self.is_distributed() { "shardNum()" } else { "id" });
         let sql = format!("SELECT {LATEST} FROM {} GROUP BY {by_region}", table_name(&PROGRESS));
@@ -101,7 +66,6 @@ impl Store {
             minutes_until,
             hours_until: least(|it| it.hours_until).min(minutes_until / HOUR * HOUR),
             stale: hull(all.iter().map(|it| it.stale)),
-            is_large: all.iter().any(|it| it.is_large),
             late_since: None,
         }))
     }
@@ -134,12 +98,11 @@ fn hull(ranges: impl IntoIterator<Item = (u32, u32)>) -> (u32, u32) {
     ranges.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1))).unwrap_or_default()
 }
 
-pub(super) fn parse([minutes, hours, from, until, is_large]: &[String; 5]) -> Result<Progress, Error> {
+pub(super) fn parse([minutes, hours, from, until]: &[String; 4]) -> Result<Progress, Error> {
     Ok(Progress {
         minutes_until: number(minutes)?,
         hours_until: number(hours)?,
         stale: (number(from)?, number(until)?),
-        is_large: is_large != "0",
         late_since: None,
     })
 }

@@ -195,7 +195,7 @@ pub(super) async fn settle(
     {
         if due.partial.get(&minute) == Some(&generation) && missing_regions > missing {
             tracing::warn!(minute, "keeping rollups that were computed without a shard: raw rows are gone");
-            lines += &format!("{minute}\t{MINUTE}\t{generation}\t{inputs:?}\t{digest}\t{missing}\t\t\n");
+            lines += &format!("{minute}\t{MINUTE}\t{generation}\t{inputs:?}\t{digest}\t{missing}\t\t\t[]\n");
         }
     }
     store.insert_lines(&MANIFEST, lines).await

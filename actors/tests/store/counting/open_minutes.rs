@@ -1,26 +1,10 @@
 //! The minutes that the job has not reached may count too little, but nothing twice.
 
-use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, StoreState, compile_with, rollup::Progress};
 use metaflow_schema::enums::L7Protocol;
-use metaflow_schema::enums::ObservationPoint::{Client, Rest, Server};
-use proptest::{
-    bool::weighted,
-    collection::vec,
-    sample::select,
-    strategy::{Strategy, ValueTree as _},
-    test_runner::TestRunner,
-};
+use metaflow_schema::enums::ObservationPoint::{Client, Server};
 
 use super::{Observation, START, cases, delayed, insert, observed, steady, timing_cases};
-use crate::kit::{self, planned, query_result, roll_up, roll_up_large};
-
-/// A query's rows at some second of the open minutes, as on a large fleet.
-async fn if_large(store: &Store, query: &str, second: u32) -> Vec<Vec<String>> {
-    let rollups = store.rollup_progress().await.map(|it| Progress { is_large: true, ..it });
-    let (statement, _) = kit::with_preflights(store, query, START + second, rollups).await;
-    store.rows(&statement.sql).await.unwrap()
-}
+use crate::kit::{self, planned, roll_up};
 
 fn on_host(rows: impl IntoIterator<Item = Observation>) -> Vec<Observation> {
     rows.into_iter().map(|one| Observation { host: 1, ..one }).collect()
@@ -47,21 +31,15 @@ async fn open_minutes_count_nothing_twice_and_become_exact() {
                  time < {} AND {condition} GROUP BY 1",
                 START + minute * 60 + 60,
             );
-            // Long after the last closed minute, the statement chooses the sides itself.
-            let rows = query_result(&store, &query).await;
-            let shared = planned(&store, &query, START + minute * 60 + 30).await;
-            assert!(!shared.contains("chosen") && !shared.contains("span_role"), "{shared}");
-            let mut same = store.rows(&shared).await.unwrap();
-            same.sort();
-            assert_eq!(rows, same, "after minute {minute} in {query}");
-            for rows in [rows, if_large(&store, &query, minute * 60 + 30).await] {
-                for (port, (name, observations, sent)) in (1..).zip(&cases) {
-                    let row = rows.iter().find(|row| row[0] == port.to_string());
-                    let counted: u32 = row.map_or(0, |row| row[1].parse().unwrap());
-                    let is_complete = minute == 6 && observations.iter().all(|one| one.second < 360);
-                    if counted > *sent || is_complete && counted < *sent {
-                        wrong.push(format!("{name}: {counted} of {sent} after minute {minute} in {query}"));
-                    }
+            let sql = planned(&store, &query, START + minute * 60 + 40).await;
+            assert!(!sql.contains("span_role"), "{sql}");
+            let rows = store.rows(&sql).await.unwrap();
+            for (port, (name, observations, sent)) in (1..).zip(&cases) {
+                let row = rows.iter().find(|row| row[0] == port.to_string());
+                let counted: u32 = row.map_or(0, |row| row[1].parse().unwrap());
+                let is_complete = minute == 6 && observations.iter().all(|one| one.second < 360);
+                if counted > *sent || is_complete && counted < *sent {
+                    wrong.push(format!("{name}: {counted} of {sent} after minute {minute} in {query}"));
                 }
             }
         }
@@ -70,55 +48,8 @@ async fn open_minutes_count_nothing_twice_and_become_exact() {
     engine.stop().await;
 }
 
-/// The rows of one server, in a closed minute and an open one. They need not make sense.
-fn random_server() -> impl Strategy<Value = Vec<Observation>> {
-    let (point, client) = (select(vec![Client, Server, Rest]), select(vec![0, 1, 5, 5, 5, 6, 6, 6, 7]));
-    let relay = (weighted(0.1), 5..60_u32);
-    let row = (point, client, select(vec![59, 70, 70]), relay, weighted(0.05));
-    let observation = row.prop_map(|(point, client, second, (is_relayed, relay), is_sampled)| {
-        let relay = if is_relayed { relay } else { 0 };
-        Observation { client, relay, is_sampled, agent: 1, ..observed(point, second, 2) }
-    });
-    vec(observation, 1..8).prop_map(|all| (1..).zip(all).map(|(id, one)| Observation { id, ..one }).collect())
-}
-
 #[tokio::test]
-async fn the_querier_chooses_the_same_sides_as_a_statement_without_preflights() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    let mut runner = TestRunner::default();
-    let server = |port| (port, random_server().new_tree(&mut runner).unwrap().current());
-    insert(&store, &Vec::from_iter((1..=500).map(server))).await;
-    let with_sidecars = "INSERT INTO flow_metrics.`application_map.1s` SELECT * REPLACE (server_key + 16 AS \
-        server_key, server_port + 1000 AS server_port, endpoint_id % 5 AS sidecar_hop, \
-        1 AS pod_cluster_id_1) FROM flow_metrics.`application_map.1s`";
-    store.rows(with_sidecars).await.unwrap();
-    roll_up(&store, START + 60).await;
-    let request = Request { database: None, now_seconds: START + 90, timezone: None, is_distributed: false };
-    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
-    for table in ["application_map.1s", "requests"] {
-        for condition in ["1 = 1", "pid_0 >= 0"] {
-            let query = format!(
-                "SELECT server_port, endpoint_id FROM {table} WHERE time >= {} AND {condition} \
-                 GROUP BY 1, 2 ORDER BY 1, 2",
-                START + 60
-            );
-            let Ok(Compiled::Select(alone)) = compile_with(&query, &request, state.clone()) else {
-                panic!("{query}")
-            };
-            let shared = planned(&store, &query, request.now_seconds).await;
-            assert!(alone.sql.contains("chosen") && !shared.contains("chosen"), "{query}");
-            let expected = store.rows(&alone.sql).await.unwrap();
-            assert!(expected.len() > 500, "{query}");
-            assert_eq!(store.rows(&shared).await.unwrap(), expected, "{query}");
-        }
-    }
-    engine.stop().await;
-}
-
-/// The querier caches the sides of the open minutes, while the other side's rows keep arriving.
-#[tokio::test]
-async fn rows_that_arrive_after_a_preflight_count_nothing_twice() {
+async fn rows_that_arrive_after_a_decision_count_nothing_twice() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     roll_up(&store, START).await;
@@ -146,7 +77,7 @@ async fn rows_that_arrive_after_a_preflight_count_nothing_twice() {
 }
 
 #[tokio::test]
-async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
+async fn the_open_minutes_continue_the_sides_of_the_last_closed_one() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let from = |client, point, second| Observation { client, ..observed(point, second, 1) };
@@ -156,92 +87,61 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
     let late = Observation { id: 50, ..from(6, Server, 70) };
     let burst = observed(Client, 70, 7);
     let merged = Observation { client: 1, is_sampled: true, ..observed(Server, 70, 7) };
-    // Each has its requests up to 90 seconds, and those that its service and its edges show at once.
+    // Each has its requests up to 90 seconds.
     let servers = [
         // Browsers come and go, while an observed client has requests in flight at the end of the minute.
-        (on_host(skewed.into_iter().chain([from(6, Server, 10), from(7, Server, 70)])), [802, 802, 802]),
+        (on_host(skewed.into_iter().chain([from(6, Server, 10), from(7, Server, 70)])), 802),
         // Nothing is known of this server, whose first request is in the open minute.
-        (vec![from(5, Client, 70)], [1, 1, 1]),
+        (vec![from(5, Client, 70)], 1),
         // The server's agent has stopped, and a new client appears.
-        (on_host([from(5, Client, 10), from(5, Client, 70), from(6, Client, 70)]), [3, 3, 3]),
+        (on_host([from(5, Client, 10), from(5, Client, 70), from(6, Client, 70)]), 3),
         // One client cannot reach the server. The clock of another is ten seconds ahead.
-        (
-            on_host([timeout(50), from(5, Server, 55), Observation { id: 55, ..from(5, Client, 65) }]),
-            [2, 2, 2],
-        ),
+        (on_host([timeout(50), from(5, Server, 55), Observation { id: 55, ..from(5, Client, 65) }]), 2),
         // The same with failed handshakes, which the server reports later, and a scanner's.
-        (on_host([timeout(50), from(7, Server, 10), late].map(handshake)), [2, 2, 2]),
+        (on_host([timeout(50), from(7, Server, 10), late].map(handshake)), 2),
         // After a browser's request, a burst makes the server's agent merge its clients.
-        (on_host([from(5, Client, 10), from(5, Server, 10), from(6, Server, 10), burst, merged]), [9, 9, 9]),
-        // Only the job looks for what the agent on the server's host misses, and for its first browser.
-        (on_host([from(5, Client, 70)]), [1, 0, 1]),
-        (on_host([from(5, Server, 70)]), [1, 1, 0]),
+        (on_host([from(5, Client, 10), from(5, Server, 10), from(6, Server, 10), burst, merged]), 9),
+        // The agent on the server's host misses a request, and another server gets its first browser.
+        (on_host([from(5, Client, 70)]), 1),
+        (on_host([from(5, Server, 70)]), 1),
     ];
     for minute in [0, 1] {
         let of_minute =
             |rows: &[Observation]| rows.iter().filter(|it| it.second / 60 == minute).copied().collect();
         insert(&store, &Vec::from_iter((1..).zip(servers.iter().map(|(rows, _)| of_minute(rows))))).await;
-        roll_up_large(&store, START + 60).await;
+        roll_up(&store, START + 60).await;
     }
-    let check = async |table: &str, condition: &str, column: usize| {
-        let query = format!(
-            "SELECT server_port, Sum(request){condition} FROM {table} WHERE time >= {START} \
-             GROUP BY 1 ORDER BY 1"
-        );
-        let expected = (1..).zip(&servers).map(|(port, (_, counts))| [port, counts[column]]);
-        let expected = Vec::from_iter(expected.filter(|it| it[1] > 0).map(|it| it.map(|n| n.to_string())));
-        let found = Vec::from_iter(if_large(&store, &query, 90).await.into_iter().map(|it| it[..2].to_vec()));
-        assert_eq!(found, expected, "{query}");
-    };
-    const OF_EDGES: &str = ", Uniq(pid_0)";
-    for table in ["application_map.1s", "requests"] {
-        check(table, "", 1).await;
-        check(table, OF_EDGES, 2).await;
-    }
-    check_exclusion(&store).await;
-    // Whoever looks for that server or request finds it at once.
-    for (table, filter) in [("application", "auto_service_id_1 = 7"), ("requests", "endpoint_id = 70")] {
-        let query = format!("SELECT server_port FROM {table} WHERE time >= {START} AND {filter} GROUP BY 1");
-        assert!(if_large(&store, &query, 90).await.contains(&vec!["7".to_owned()]), "{query}");
-    }
-    // Only a statement that leaves something out says so.
-    for (filter, has_note) in [("1 = 1", true), ("server_port = 7", false), ("time < closedUntil()", false)] {
-        let query = format!("SELECT Sum(request) FROM application WHERE time >= {START} AND {filter}");
-        let freshness = kit::statement(&store, &query, START + 90).await.freshness;
-        assert_eq!(freshness.unwrap_or_default().delays().len(), usize::from(has_note), "{query}");
-    }
-    // The note on late rows does not take its place.
-    let rollups = store.rollup_progress().await.map(|it| Progress { late_since: Some(START), ..it });
-    let state = StoreState { rollups, may_delay_one_sided: true, ..StoreState::default() };
-    let query = format!("SELECT Sum(request) FROM application WHERE time >= {START}");
-    let (statement, _) = kit::in_state(&store, &query, START + 90, state).await;
-    assert_eq!(statement.freshness.unwrap().delays().len(), 2);
-    // Rules miss nothing either.
-    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
-    let (statement, _) = kit::in_state(&store, &query, START + 90, state).await;
-    let all: u32 = servers.iter().map(|(_, counts)| counts[0]).sum();
-    assert_eq!(store.rows(&statement.sql).await.unwrap(), [[all.to_string()]]);
-    roll_up_large(&store, START + 120).await;
-    for condition in ["", OF_EDGES] {
-        check("application_map.1s", condition, 0).await;
+    let expected = Vec::from_iter((1..).zip(&servers).map(|(port, (_, sent))| format!("{port} {sent}")));
+    for closed_until in [START + 60, START + 120] {
+        roll_up(&store, closed_until).await;
+        for table in ["application_map.1s", "requests"] {
+            // For services and for edges.
+            for more in ["", ", Uniq(pid_0)"] {
+                let query = format!(
+                    "SELECT server_port, Sum(request){more} FROM {table} WHERE time >= {START} GROUP BY 1 \
+                     ORDER BY 1"
+                );
+                let rows = store.rows(&planned(&store, &query, START + 100).await).await.unwrap();
+                assert_eq!(Vec::from_iter(rows.iter().map(|row| row[..2].join(" "))), expected, "{query}");
+            }
+        }
     }
     engine.stop().await;
 }
 
-/// Excluding a server changes neither the figures of the others nor the searches for them.
-async fn check_exclusion(store: &Store) {
-    let run = async |filter: &str| {
-        let query = format!(
-            "SELECT server_port, Sum(request) FROM application WHERE time >= {START} AND {filter} \
-             GROUP BY 1 ORDER BY 1"
-        );
-        let rollups = store.rollup_progress().await;
-        let (statement, preflights) = kit::with_preflights(store, &query, START + 90, rollups).await;
-        (store.rows(&statement.sql).await.unwrap(), preflights)
+#[tokio::test]
+async fn decisions_are_written_only_for_new_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let version = async || {
+        store.decide_open_minutes(START + 30).await.unwrap();
+        store.rows("SELECT max(version) FROM rollup.open_minutes").await.unwrap().concat().concat()
     };
-    let ((all, shared), (others, own)) = (run("1 = 1").await, run("server_port != 1").await);
-    assert_eq!((&others[..], &own), (&all[1..], &shared));
-    for selective in ["auto_namespace_1 = ''", "NOT exist(auto_service_1)"] {
-        assert_ne!(run(selective).await.1, shared, "{selective}");
-    }
+    assert_eq!(version().await, "0");
+    insert(&store, &[(1, vec![observed(Client, 10, 1)])]).await;
+    let first = version().await;
+    assert_eq!(version().await, first);
+    insert(&store, &[(2, vec![observed(Client, 10, 1)])]).await;
+    assert_ne!(version().await, first);
+    engine.stop().await;
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
+async fn the_same_spans_count_with_and_without_findings_and_in_rollups() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store, servers, settings) = one_of_two_shards(dir.path()).await;
     let settings = Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.to_owned())));
@@ -36,7 +36,6 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
                 assert_eq!(result(&store, &sql).await, expected, "{table} in {range:?} at {closed_until}");
             }
         }
-        assert_eq!(result_if_large(&store, &query("requests", true, range), end + 120).await, expected);
         let sql = distributed(&planned(&store, &query("requests", true, range), end + 120).await, &servers);
         assert_eq!(
             run(&store, &sql, &settings).await.unwrap().join(", ").replace(" |", ""),
@@ -45,20 +44,16 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
         );
         end += CASE_SECONDS;
     }
-    let request = Request { database: None, now_seconds: end, timezone: None, is_distributed: false };
-    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
+    let unknown = StoreView { rollups: store.rollup_progress().await, ..StoreView::default() };
     for is_edge in [false, true] {
         // A service's metrics keep their own labels.
         let range = [START, end - if is_edge { 0 } else { 2 * CASE_SECONDS }];
         let queries = ["requests", "application_map"].map(|table| query(table, is_edge, range));
-        let Ok(Compiled::Select(whole)) = compile_with(&queries[0], &request, state.clone()) else {
-            panic!()
-        };
+        let whole = kit::compiled(&queries[0], end, unknown.clone());
         let expected = result(&store, &whole.sql).await;
         let raw = on_raw_rows(&queries[1]);
         for query in queries.into_iter().chain([raw]) {
             assert_eq!(result(&store, &planned(&store, &query, end).await).await, expected, "{query}");
-            assert_eq!(result_if_large(&store, &query, end).await, expected, "{query}");
         }
     }
     engine.stop().await;
@@ -81,7 +76,7 @@ async fn a_filter_on_requests_does_not_change_which_spans_count() {
         (START + 2, failed(Row { port: 81, ..CALLED })),
     ];
     insert(&store, rows).await;
-    for (closed_until, is_large) in [(START, false), (START + 60, false), (START + 60, true)] {
+    for closed_until in [START, START + 60] {
         roll_up(&store, closed_until).await;
         for (is_edge, filter, expected) in [
             (false, "response_code >= 500", "4 1"),
@@ -96,14 +91,9 @@ async fn a_filter_on_requests_does_not_change_which_spans_count() {
                 let rows = run(&store, &distributed(sql, &servers), &settings).await;
                 rows.unwrap_or_else(|error| panic!("{error}: {sql}"))
             };
-            let rollups = progress(&store, is_large).await;
-            let (statement, preflights) = kit::with_preflights(&store, &query, START + 120, rollups).await;
+            let statement = kit::statement(&store, &query, START + 120).await;
             assert_eq!(result(&store, &statement.sql).await, expected, "{query}");
             assert_eq!(on_shards(&statement.sql).await.join(", ").replace(" |", ""), expected, "{query}");
-            // The querier would hide their failure.
-            for preflight in preflights.keys() {
-                assert_eq!(on_shards(preflight.sql()).await.len(), 1);
-            }
         }
     }
     engine.stop().await;
@@ -121,15 +111,12 @@ async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
         let raw = on_raw_rows(&query("application_map.1m", true, [START, NEW_YEAR]));
         for (hour, expected) in hours.into_iter().zip(["0 2 1, 1 2 1", "0 2 2"]) {
             drop_hour(&store, tables, hour).await;
-            let rollups = store.rollup_progress().await;
-            let (statement, preflights) = kit::with_preflights(&store, &raw, NEW_YEAR, rollups).await;
+            let statement = kit::statement(&store, &raw, NEW_YEAR).await;
             assert_eq!(result(&store, &statement.sql).await, expected, "{tables:?}");
-            assert_eq!(result_if_large(&store, &raw, NEW_YEAR).await, expected, "{tables:?}");
             assert!(statement.notes.concat().contains("have no client"), "{tables:?}");
-            for (preflight, found) in preflights {
-                let rows = run(&store, &distributed(preflight.sql(), &servers), &settings).await.unwrap();
-                assert!(rows[0].trim_end().ends_with(found.trim_end()), "{rows:?}: {}", preflight.sql());
-            }
+            let facts = metaflow_query::view::Fact::select(true);
+            let lost = run(&store, &distributed(&facts, &servers), &settings).await.unwrap();
+            assert!(lost.iter().any(|row| row.starts_with("2 |") && !row.ends_with("| 0")), "{lost:?}");
         }
         engine.stop().await;
     }

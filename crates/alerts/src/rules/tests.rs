@@ -71,7 +71,7 @@ fn errors_have_their_position() {
 #[test]
 fn sql_and_recording_rules_wait_for_late_rows_by_default() {
     let sql = "alert: A, sql: SELECT Sum(request) AS value FROM application";
-    for (rule, expected) in [("alert: A, expr: up", 0), ("record: a, expr: up", 10), (sql, 10)] {
+    for (rule, expected) in [("alert: A, expr: up", 0), ("record: a, expr: up", 20), (sql, 20)] {
         let file = parse(&format!("groups: [{{ name: g, rules: [{{ {rule} }}] }}]"), "", NOW).unwrap();
         assert_eq!(file.groups[0].rules[0].offset_seconds, expected, "{rule}");
     }

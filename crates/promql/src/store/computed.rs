@@ -13,6 +13,7 @@ use metaflow_query::language::{
 use metaflow_query::{
     ROWS_MAX, Selection,
     selection::{Aggregate, Expr, ExprKind, Predicate, Step, TimeRange, field},
+    view::window_end,
 };
 use metaflow_schema::{
     enums::{Kind, SpanKind},
@@ -40,13 +41,12 @@ const WIDTH_OF_ENDS: i64 = 360 * DAY;
 /// The start of a rate's range may move by one part in this many, if that lets it read coarser rows.
 const ROUNDING_DIVISOR: i64 = 10;
 /// How long rows may take to arrive. Counting an incomplete interval would show as a drop in every rate.
-const SECOND_ROWS_DELAY: i64 = 10;
 const MINUTE_ROWS_DELAY: i64 = 30;
 const HOUR_ROWS_DELAY: i64 = 600;
+/// A client's clock may be this much ahead.
+const SKEW_MAX: i64 = 10;
 /// Longer spans read per-minute rows if their samples are whole minutes apart.
 const SECOND_ROWS_SPAN_MAX: i64 = 7_200;
-/// From this length on, the time that whole minutes leave out is within a range's rounding.
-const LONG_RANGE_MIN: i64 = (MINUTE + MINUTE_ROWS_DELAY) * ROUNDING_DIVISOR;
 /// A range of which only the last interval counts is divided into about this many, or into minutes.
 const INTERVALS_FOR_LAST: i64 = DAY / MINUTE;
 /// Maximum samples per series.
@@ -107,19 +107,14 @@ pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
     Ok(())
 }
 
-/// What a fetch lacks because it starts before the retention of minutes, or ends with a whole minute.
+/// What a fetch lacks because it starts before the retention of minutes.
 pub(super) fn caveats(store: Store<'_>, fetch: &Fetch<'_>) -> Vec<String> {
     let (now, retention) = (store.now_ms / 1_000, store.backend.retention());
     let matches =
         |it: &&_| matches!(Scan::new(it, fetch.matchers, fetch.named_labels, |_| true), Ok(Some(_)));
-    let mut families = FAMILIES.iter().filter(matches);
+    let families = FAMILIES.iter().filter(matches);
     let is_old = |grid: &Grid| grid.interval != "1s" && grid.from < first_minute(retention, now);
-    let Some(grid) = Grid::of(store, fetch).filter(is_old) else {
-        let note =
-            "on a fleet this large, a rate over 15 minutes or more leaves out up to its last 90 seconds";
-        let is_cut = reads_whole_minutes(store, fetch) && families.next().is_some();
-        return Vec::from_iter(is_cut.then(|| note.to_owned()));
-    };
+    let Some(grid) = Grid::of(store, fetch).filter(is_old) else { return vec![] };
     let rounding = match (grid.lead / MINUTE, ((fetch.end_ms / 1_000).min(now) - grid.to) / MINUTE) {
         (..=0, ..=0) => "read by whole hours".to_owned(),
         (minutes, ..=0) => format!("read by whole hours, with {minutes} min before its start"),
@@ -134,26 +129,9 @@ pub(super) fn caveats(store: Store<'_>, fetch: &Fetch<'_>) -> Vec<String> {
     families.map(|it| format!("the query starts before the retention of minutes, so {}", lacks(it))).collect()
 }
 
-/// Whether a fetch is for a single rate that is long enough to do without the open minute, as those of a
-/// dashboard's tables are. They then also share their statements, whichever second they arrive in.
-fn reads_whole_minutes(store: Store<'_>, fetch: &Fetch<'_>) -> bool {
-    let is_single_rate = fetch.function == Some(Window::Rate) && width_of(fetch) == WIDTH_OF_ENDS;
-    is_single_rate && fetch.range_ms >= LONG_RANGE_MIN * 1_000 && store.backend.prefers_whole_minutes()
-}
-
-/// The seconds in which a search looks for traffic.
-fn searched_range(store: Store<'_>, &Search { start_ms, mut end_ms, .. }: &Search<'_>) -> TimeRange {
-    let complete_ms = floor(store.now_ms / 1_000 - MINUTE_ROWS_DELAY, MINUTE) * 1_000;
-    if end_ms.min(store.now_ms) - start_ms >= LONG_RANGE_MIN * 1_000 && store.backend.prefers_whole_minutes()
-    {
-        end_ms = end_ms.min(complete_ms - 1);
-    }
-    seconds(start_ms - MINUTE * 1_000, end_ms)
-}
-
 pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
     let (is_series, mut listed) = (search.wanted == Wanted::Series, vec![]);
-    let range = searched_range(store, search);
+    let range = seconds(search.start_ms - MINUTE * 1_000, search.end_ms);
     for family in &FAMILIES {
         let Some(scan) = Scan::new(family, search.matchers, search.named_labels, |_| is_series)? else {
             continue;
@@ -388,11 +366,11 @@ impl<'a> Scan<'a> {
 
 impl Grid {
     fn of(store: Store<'_>, fetch: &Fetch<'_>) -> Option<Self> {
-        Self::new(fetch, store.now_ms / 1_000, store.backend.retention(), reads_whole_minutes(store, fetch))
+        Self::new(fetch, store.now_ms / 1_000, store.backend.retention())
     }
 
     /// The coarsest grid that serves the fetch. `None` if it covers no complete interval.
-    fn new(fetch: &Fetch<'_>, now: i64, retention: Retention, is_by_minute: bool) -> Option<Self> {
+    fn new(fetch: &Fetch<'_>, now: i64, retention: Retention) -> Option<Self> {
         // These counters never fall, so their `delta` is their `increase`.
         let as_increase = Fetch { function: Some(Window::Increase), origin_ms: None, ..*fetch };
         let fetch = if fetch.function == Some(Window::Delta) { &as_increase } else { fetch };
@@ -405,9 +383,9 @@ impl Grid {
         // The margin is for partitions that expire while the query runs.
         let has_seconds = from >= retention.first_second(&APPLICATION_MAP_1S, now) + MINUTE;
         let has_minutes = from >= first_minute(retention, now);
-        let needs_seconds = width < MINUTE || end - from <= SECOND_ROWS_SPAN_MAX && !is_by_minute;
+        let needs_seconds = width < MINUTE || end - from <= SECOND_ROWS_SPAN_MAX;
         let (interval, unit, delay) = if needs_seconds && has_seconds {
-            ("1s", 1, SECOND_ROWS_DELAY)
+            ("1s", 1, now - i64::from(window_end(u32::try_from(now).unwrap_or(0))))
         } else if !has_minutes && (width.min(range) >= HOUR || range >= 2 * HOUR) {
             // A shorter range would contain too few hourly samples.
             ("1h", HOUR, HOUR_ROWS_DELAY)
@@ -429,8 +407,10 @@ impl Grid {
         } else {
             // An increase up to now is that of the latest complete range: extrapolation inflates a burst.
             let complete = floor(now - delay, unit);
-            let is_current = (complete..=now + SECOND_ROWS_DELAY).contains(&end);
-            let shift = if is_total && is_current { end - complete } else { 0 };
+            let is_current = (complete..=now + SKEW_MAX).contains(&end);
+            // So is a rate of whose range nothing is complete.
+            let is_moved = is_total || from >= complete;
+            let shift = if is_moved && is_current { end - complete } else { 0 };
             Self {
                 from: floor((from - shift).max(0), unit),
                 to: floor(end, unit).min(complete),
@@ -506,7 +486,7 @@ mod tests {
             origin_ms: matches!(function, Window::Last | Window::Irate).then_some(start_ms),
             function: Some(function),
         };
-        Grid::new(&fetch, NOW, Retention::default(), false).map(|grid| Grid {
+        Grid::new(&fetch, NOW, Retention::default()).map(|grid| Grid {
             from: NOW - grid.from,
             to: NOW - grid.to,
             ..grid

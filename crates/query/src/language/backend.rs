@@ -63,11 +63,6 @@ pub trait Backend {
         Retention::default()
     }
 
-    /// Whether a long range should leave out the open minute, because reading it costs many times the rest.
-    fn prefers_whole_minutes(&self) -> bool {
-        false
-    }
-
     /// Whether rules record this metric from MetaFlow's own data.
     fn is_recorded(&self, _metric: &str) -> bool {
         false

@@ -105,6 +105,7 @@ impl Planner<'_> {
                 // excluded.
                 let first = (lower + interval - 1).div_euclid(interval) * interval;
                 let end = self.range.upper.unwrap_or_else(|| i64::from(self.clock.now_seconds)) + 1;
+                let end = self.before_end(first..end).end.max(first);
                 let local = days.and_then(|days| self.clock.start_of_days(first, days));
                 Some((local.unwrap_or_else(|| first.div_euclid(width) * width), end))
             }

@@ -5,16 +5,12 @@
 //! per statement, so time and memory are bounded however the expansions nest. References that are expanded
 //! during rendering are bounded by [`SQL_BYTES_MAX`].
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-};
+use std::cell::{Cell, RefCell};
 
 use metaflow_schema::retention::Signal;
 
 use crate::{
-    Error, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
-    preflight::Returns,
+    Error, Position, Regexes, ResultColumn, Statement,
     re2::{compiled_size, disambiguate},
     render::{SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, counting::Seconds, id_set, with_constants},
     rollup::{Freshness, Retained, hull},
@@ -25,8 +21,6 @@ const NODES_MAX: usize = 100_000;
 /// RE2 instructions of all patterns together. ClickHouse compiles patterns without checking for timeouts or
 /// cancellation, and needs a fraction of a second for this many.
 const REGEX_SIZE_MAX: usize = 200_000;
-/// Preflights in one round. Each range of raw rows has up to six.
-const PREFLIGHTS_MAX: usize = 24;
 /// Patterns that only help an index. ClickHouse analyzes each, and tests it against every block.
 const SPELLINGS_MAX: usize = 200;
 /// A lookup of resources by name repeats the names three times, and once more for display names.
@@ -42,7 +36,6 @@ pub(crate) struct Budget {
     spellings: Cell<usize>,
     regexes: RefCell<Regexes>,
     constants: RefCell<Vec<String>>,
-    preflights: RefCell<Vec<Preflight>>,
     reads: RefCell<Vec<String>>,
     freshness: RefCell<Option<Freshness>>,
     seconds: RefCell<Option<Seconds>>,
@@ -109,34 +102,6 @@ impl Budget {
         Sql::Constant(self.constant(id_set(pairs, condition)))
     }
 
-    /// The result of a preflight, or `None` after recording that the statement could use it. `filter` is
-    /// the part of `sql` that may refer to ID sets.
-    pub(crate) fn preflight<'a>(&self, store: &'a StoreState, sql: String, filter: &Sql) -> Option<&'a str> {
-        self.preflight_of(Returns::Result, store, sql, filter)
-    }
-
-    pub(crate) fn preflight_of<'a>(
-        &self,
-        returns: Returns,
-        store: &'a StoreState,
-        sql: String,
-        filter: &Sql,
-    ) -> Option<&'a str> {
-        let (constants, mut used) = (self.constants.borrow(), BTreeMap::new());
-        filter.walk(&mut |part| {
-            if let Sql::Constant(at) = part {
-                used.extend(constants.get(*at).map(|subquery| (*at, subquery)));
-            }
-        });
-        let sql = with_constants(used.into_iter(), sql);
-        let preflight = Preflight { sql, returns };
-        let (result, mut wanted) = (store.preflights.get(&preflight), self.preflights.borrow_mut());
-        if result.is_none() && wanted.len() < PREFLIGHTS_MAX && !wanted.contains(&preflight) {
-            wanted.push(preflight);
-        }
-        result.map(|text| &**text)
-    }
-
     /// Records where rows come from.
     pub(crate) fn explain(&self, read: String) {
         self.reads.borrow_mut().push(read);
@@ -179,7 +144,7 @@ impl Budget {
     }
 
     /// Defines the constants before a query.
-    pub(crate) fn with_constants(&self, sql: String) -> Result<String, Error> {
+    fn with_constants(&self, sql: String) -> Result<String, Error> {
         let sql = with_constants(self.constants.borrow().iter().enumerate(), sql);
         self.check_length(&sql).map(|()| sql)
     }
@@ -195,14 +160,13 @@ impl Budget {
         let sql = self.with_constants(sql)?;
         let regexes = self.regexes.take();
         let (reads, freshness) = (self.reads.take(), self.freshness.take());
-        let (preflights, seconds) = (self.preflights.take(), self.seconds.take());
+        let seconds = self.seconds.take();
         let dropped = self.dropped.get().map(|(until, signal)| {
             let until = super::counting::utc(until);
             format!("rows before {until} UTC were dropped to free disk space, ahead of retention.{signal}")
         });
         Ok(Statement {
             regexes,
-            preflights,
             reads,
             freshness,
             seconds,

@@ -17,24 +17,18 @@ use super::{
     Planner,
     filter::Subjects as _,
     metric::{TableMetric, positive},
-    peers::or_nameable,
     range::{END, Range},
-    spans::{SpanPlan, SpanPlanner},
     tag,
 };
 use crate::{
     Error, format_time,
-    preflight::Returns,
     render::{
         Sql,
         counting::{
-            Counting, Generations, Links, REQUEST_COLUMNS, SERVER_COLUMNS, Seconds, Side,
-            open::{Examined, OpenMinutes, OpenSides, continues_sides},
-            spans::Spans,
+            Counting, Generations, REQUEST_COLUMNS, SERVER_COLUMNS, Seconds, Side, findings::SpanPlan,
         },
         peers::Peers,
         select::{Output, Plan},
-        text,
     },
     rollup::{Freshness, Progress},
     selection::{Aggregate as Function, Predicate},
@@ -55,23 +49,6 @@ const OBSERVATION_COLUMNS: [&str; 13] = [
     "tunnel_ip_0",
     "tunnel_ip_1",
     "reported_service_id",
-];
-/// Columns of which few rows share a value, and whose indexes find those.
-const IDENTITY_COLUMNS: [&str; 14] = [
-    "auto_service_type_0",
-    "auto_service_id_0",
-    "auto_service_type_1",
-    "auto_service_id_1",
-    "pod_id_0",
-    "pod_id_1",
-    "host_id_0",
-    "host_id_1",
-    "ip_0",
-    "ip_1",
-    "endpoint_id",
-    "trace_id",
-    "x_request_id_0",
-    "x_request_id_1",
 ];
 /// Over a longer range, it pays to find out first which servers' departures a query needs.
 const UNNARROWED_SECONDS_MAX: i64 = 3_600;
@@ -145,9 +122,11 @@ pub(super) fn columns(sql: &Sql) -> Vec<&'static str> {
     names
 }
 
-/// Collects the top-level `AND` terms that select whole servers.
-pub(super) fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
-    conditions_on(&SERVER_COLUMNS, filter, found);
+/// The top-level `AND` terms that select whole servers.
+pub(super) fn server_conditions(filter: Option<&Sql>) -> Vec<Sql> {
+    let mut found = vec![];
+    filter.iter().for_each(|filter| conditions_on(&SERVER_COLUMNS, filter, &mut found));
+    found
 }
 
 /// Whether a condition holds for all values but some.
@@ -158,29 +137,13 @@ fn is_exclusion(sql: &Sql) -> bool {
     }
 }
 
-/// The part of a filter on the request log that also limits the rows that need a name or may stand in.
+/// The part of a filter on the request log that also limits the rows that need a name.
 pub(super) fn request_condition(table: &Table, filter: Option<&Sql>) -> Sql {
     let mut found = vec![];
     if let Some(filter) = filter.filter(|_| table.number == L7_FLOW_LOG.number) {
         conditions_on(&REQUEST_COLUMNS, filter, &mut found);
     }
     Sql::all(found)
-}
-
-/// A condition on stored tags for the rows that a filter looks up by identity, if it does.
-fn identity_condition(table: &Table, filter: Option<&Sql>) -> Option<Sql> {
-    fn is_equality(sql: &Sql) -> bool {
-        match sql {
-            Sql::Infix("OR", terms) => terms.iter().all(is_equality),
-            Sql::Infix("AND", terms) => terms.iter().any(is_equality),
-            Sql::Infix("=" | "IN", _) | Sql::In(..) => !columns(sql).is_empty(),
-            _ => false,
-        }
-    }
-    let mut found = vec![];
-    conditions_on(&IDENTITY_COLUMNS, filter?, &mut found);
-    found.retain(is_equality);
-    (!found.is_empty()).then(|| Sql::all(found.into_iter().map(|it| or_nameable(table, it)).collect()))
 }
 
 /// Collects the top-level `AND` terms that depend on nothing but these columns.
@@ -209,17 +172,6 @@ pub(super) fn utc(second: i64) -> String {
 }
 
 impl Planner<'_> {
-    /// The [`server_conditions`] by which searches are narrowed. One that only excludes some servers saves
-    /// them little, and would rule out the plans of [`Self::continues_last_minute`].
-    pub(super) fn selected_servers(&self, filter: Option<&Sql>) -> Vec<Sql> {
-        let mut found = vec![];
-        filter.iter().for_each(|filter| server_conditions(filter, &mut found));
-        if self.is_large() {
-            found.retain(|it| !is_exclusion(it));
-        }
-        found
-    }
-
     /// Completes a filter on a range of a raw table, so that peers are named and only the rows that count
     /// remain. `bounds` is the same range before it was rounded to the table's interval.
     pub(super) fn raw_rows(
@@ -228,107 +180,37 @@ impl Planner<'_> {
         (bounds, range): (Range, Seconds),
         filter: Option<Sql>,
     ) -> (Option<Sql>, Option<Peers>) {
-        let candidates = self.possible_servers(table, filter.as_ref());
         let (filter, peers) = self.name_peers(table, bounds, filter);
-        (self.count_once(table, range, filter, &candidates), peers)
+        (self.count_once(table, self.before_end(range), self.with_end(table, filter)), peers)
     }
 
-    /// Adds the condition that selects one side's rows. Only the rows that satisfy `candidates` matter.
-    fn count_once(
-        &self,
-        table: &'static Table,
-        range: Seconds,
-        filter: Option<Sql>,
-        candidates: &Sql,
-    ) -> Option<Sql> {
+    /// Adds the condition that selects the rows that the job has chosen.
+    fn count_once(&self, table: &'static Table, range: Seconds, filter: Option<Sql>) -> Option<Sql> {
         let Some(preferred) = self.preferred else { return filter };
         self.record_read(&format!("{}.{}", table.database, table.name), &range);
-        let servers = self.selected_servers(filter.as_ref());
-        let (progress, now) = (self.clock.store.rollups.unwrap_or_default(), self.clock.now_seconds);
-        let closed_until = self.closed_until();
+        let closed_until = self.clock.store.closed_until();
+        let has_attribute = self.has_attribute(filter.as_ref());
+        let spans = self.plan_spans(table, &range, has_attribute.is_some());
         let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
-        let SpanPlan { spans, joined, stand_ins } =
-            SpanPlanner::new(self, table, &range, candidates, filter.as_ref()).plan();
-        let has_spans = spans != Spans::None || joined.is_some();
         // A filter on the client would not find the rows that only get its name later.
-        let names_clients = joined.as_ref().is_some_and(|it| it.names_clients);
-        let is_long = is_long && !names_clients;
-        let has_open_minutes = range.end > closed_until && progress.lag_seconds(now).is_none();
-        let open_sides = || {
-            let identity = identity_condition(table, filter.as_ref().filter(|_| !names_clients));
-            OpenSides::parse(self.open_sides(table, candidates, filter.as_ref(), identity)?, preferred)
-        };
+        let may_narrow = is_long && !spans.joined.as_ref().is_some_and(|joined| joined.names_clients);
+        let has_attribute = has_attribute.filter(|_| !spans.is_empty());
+        let SpanPlan { spans, joined, stand_ins } = spans;
         let counting = Counting {
-            open_sides: has_open_minutes.then(open_sides).flatten(),
             spans,
             joined,
             stand_ins,
-            has_attribute: self.has_attribute(filter.as_ref()).filter(|_| has_spans),
+            has_attribute,
             table: table.number,
             preferred,
-            servers,
-            narrowing: filter.clone().filter(|filter| is_long && is_selective(filter)),
-            continues: range.end.min(now.into()) - closed_until <= Progress::LAG_SECONDS_MAX.into(),
+            servers: server_conditions(filter.as_ref()),
+            narrowing: filter.clone().filter(|filter| may_narrow && is_selective(filter)),
             range,
             closed_until,
             generations: self.generations(),
         };
         Some(Sql::all(filter.into_iter().chain([Sql::Counts(Box::new(counting))]).collect()))
-    }
-
-    /// The result of [`OpenMinutes::preflight`], for at least the rows that satisfy `candidates` and
-    /// `identity`.
-    fn open_sides(
-        &self,
-        table: &'static Table,
-        candidates: &Sql,
-        filter: Option<&Sql>,
-        identity: Option<Sql>,
-    ) -> Option<&str> {
-        let is_continued = self.continues_last_minute(table, candidates, filter);
-        // A small fleet's sides cost little more than one server's, and then serve all statements.
-        let is_shared = !self.is_large() && table.interval.is_some() && Links(table).has_requests();
-        let identity =
-            identity.filter(|_| self.is_large() && !is_continued && *candidates == Sql::Integer(1));
-        let searched = identity.as_ref().unwrap_or(if is_shared { &Sql::Integer(1) } else { candidates });
-        let rendered = text(searched);
-        let examined = if is_continued {
-            self.budget.record_freshness(Freshness { delays_one_sided: true, ..Freshness::default() });
-            Examined::Unobserved
-        } else if identity.is_some() {
-            Examined::ServicesOf(&rendered)
-        } else {
-            Examined::Matching(&rendered)
-        };
-        // All open minutes, whatever the range, so that statements share the preflight.
-        let (range, continued) = (self.closed_until()..END, Some((self.closed_until(), self.generations())));
-        let open = OpenMinutes { links: Links(table), range, examined, continued };
-        self.budget.preflight_of(Returns::OpenLinks, &self.clock.store, open.preflight(), searched)
-    }
-
-    pub(super) fn closed_until(&self) -> i64 {
-        self.clock.store.rollups.unwrap_or_default().minutes_until.into()
-    }
-
-    /// See [`Progress::is_large`]. It also holds while the job is behind, when the store can least afford the
-    /// plans of a small fleet.
-    pub(super) fn is_large(&self) -> bool {
-        self.clock.store.rollups.is_some_and(|it| it.is_large)
-    }
-
-    /// Whether the open minutes take from the job which rows count on hosts with an agent. Selecting
-    /// `servers` makes a search cheap, and a filter on single requests may look for the first of its kind.
-    pub(super) fn continues_last_minute(&self, table: &Table, servers: &Sql, filter: Option<&Sql>) -> bool {
-        let is_current = |it: Progress| it.lag_seconds(self.clock.now_seconds).is_none();
-        let selects_requests = table.interval.is_none()
-            && filter.into_iter().flat_map(columns).any(|name| !["time", "start_time"].contains(&name));
-        self.clock.store.may_delay_one_sided
-            && self.is_large()
-            && self.clock.store.rollups.is_some_and(is_current)
-            && continues_sides(table)
-            && *servers == Sql::Integer(1)
-            && !selects_requests
     }
 
     pub(super) fn generations(&self) -> Generations {

@@ -50,7 +50,7 @@ pub(crate) trait Subjects {
             }
             Predicate::Any(terms) => {
                 // Dashboards write `'$pod' = '.*' OR pod = '$pod'`. With all pods chosen, the second term
-                // would look up names for nothing, and keep statements from sharing their preflights.
+                // would look up names for nothing.
                 let mut any = vec![];
                 for term in terms {
                     match self.condition(term)? {

@@ -3,21 +3,17 @@
 //! No table is sorted by time, so ClickHouse would read the whole range for twenty rows. If the last seconds
 //! fill the list, no earlier row can be on it. Otherwise the caller looks further back.
 
-use metaflow_schema::{
-    Table,
-    tables::{L4_FLOW_LOG, L7_FLOW_LOG, LOGS, SPANS},
-};
+use metaflow_schema::{Table, tables::LOGS};
 
 use super::range::{self, first_stored};
 use crate::{
-    Preflight, ROWS_DEFAULT, Request,
+    ROWS_DEFAULT, Request,
     clock::Clock,
-    preflight::Returns,
-    render::counting::name,
     selection::{Expr, ExprKind, Operator, Selection, field},
+    view::{Fact, LISTED_TABLES},
 };
 
-/// Includes the time until rows are stored.
+/// Includes the time until rows count.
 const FIRST_SECONDS: i64 = 20;
 /// Logs are sorted by service within each hour, so a shorter look would save little.
 const FIRST_LOG_SECONDS: i64 = 900;
@@ -26,7 +22,7 @@ const EMPTY_FACTOR: i64 = 8;
 /// After a longer pause, the whole range is read.
 const PAUSE_SECONDS_MAX: i64 = 3_600;
 /// Reading this many rows costs less than planning a second statement.
-const CHEAP_ROWS_MAX: u64 = 100_000;
+const CHEAP_ROWS_MAX: i64 = 100_000;
 
 /// One attempt to find the latest rows. The default is the first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,14 +37,6 @@ pub struct Look {
 pub struct Narrowed {
     look: Look,
     limit: u64,
-}
-
-/// What [`narrow`] has decided.
-pub(crate) enum Decision {
-    Whole,
-    Narrowed(Narrowed),
-    /// This is all that should run before the query is compiled again.
-    Pending(Preflight),
 }
 
 impl Narrowed {
@@ -71,11 +59,10 @@ impl Narrowed {
     }
 }
 
-/// Applies [`crate::StoreState::look`] to the outermost query.
-pub(crate) fn narrow(selection: &mut Selection, request: &Request<'_>, clock: &Clock) -> Decision {
-    let Some((look, (table, key))) = clock.store.look.zip(sorted_by_time(selection, request)) else {
-        return Decision::Whole;
-    };
+/// Applies [`crate::Options::look`] to the outermost query. `None` leaves it its whole range.
+pub(crate) fn narrow(selection: &mut Selection, request: &Request<'_>, clock: &Clock) -> Option<Narrowed> {
+    let look = clock.options.look?;
+    let (table, key) = sorted_by_time(selection, request)?;
     let in_range = range::predicates(selection.range);
     let ranges =
         ["time", key].map(|it| range::bounds_of(it, in_range.iter().chain(&selection.filter), clock));
@@ -83,20 +70,15 @@ pub(crate) fn narrow(selection: &mut Selection, request: &Request<'_>, clock: &C
     let end = ranges.iter().filter_map(|it| it.upper).fold(clock.now_seconds.into(), i64::min);
     let first = if table.number == LOGS.number { FIRST_LOG_SECONDS } else { FIRST_SECONDS };
     let look = Look { seconds: look.seconds.max(first), ..look };
-    if look.seconds >= (end - start) / 2 {
-        return Decision::Whole;
-    }
-    let Some(preflight) = count_rows(table, [start, end]) else { return Decision::Whole };
-    let Some(rows) = clock.store.preflights.get(&preflight) else { return Decision::Pending(preflight) };
-    if rows.parse().is_ok_and(|rows: u64| rows <= CHEAP_ROWS_MAX) {
-        return Decision::Whole;
+    if look.seconds >= (end - start) / 2 || clock.store.fact(Fact::Rows, table)? <= CHEAP_ROWS_MAX {
+        return None;
     }
     // Nothing ends before it starts, and only `time` lets ClickHouse skip rows.
     for name in ["time"].into_iter().chain((key == "start_time").then_some(key)) {
         *selection =
             selection.clone().filter(field(name).compare(Operator::GreaterEqual, end - look.seconds));
     }
-    Decision::Narrowed(Narrowed { look, limit: selection.limit })
+    Some(Narrowed { look, limit: selection.limit })
 }
 
 /// The table and the sort key, if a selection lists the latest rows of a log.
@@ -115,43 +97,28 @@ fn sorted_by_time(selection: &Selection, request: &Request<'_>) -> Option<(&'sta
     let name = &value.as_field()?.text;
     let key = ["time", "start_time", "end_time"].into_iter().find(|key| key == name)?;
     let number = range::source(&selection.table, request).ok()?.family.tables[0].number;
-    let table = [&L7_FLOW_LOG, &L4_FLOW_LOG, &SPANS, &LOGS].into_iter().find(|it| it.number == number)?;
+    let table = LISTED_TABLES.into_iter().find(|it| it.number == number)?;
     Some((table, key))
-}
-
-/// A preflight for the rows in the partitions from one Unix second to another. It reads only metadata.
-fn count_rows(table: &Table, seconds: [i64; 2]) -> Option<Preflight> {
-    let (key, length) = table.partition.key().zip(table.partition.seconds().map(i64::from))?;
-    let [first, last] = seconds.map(|second| second.max(0) / length * length);
-    let sql = format!(
-        "SELECT toString(count()) FROM {} WHERE {key} >= toDateTime({first}) AND {key} <= toDateTime({last})",
-        name(table)
-    );
-    Some(Preflight { sql, returns: Returns::Result })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Compiled, Statement, StoreState, compile_with};
+    use crate::{Compiled, Options, Statement, StoreView, compile_for, view::Contents};
 
     const NOW: u32 = 1_700_000_000;
     const LIST: &str = "SELECT endpoint FROM requests WHERE time >= now() - {} ORDER BY start_time DESC";
 
     /// Compiles a query for a table with this many rows.
-    fn compiled(sql: &str, look: Option<Look>, stored_rows: &str) -> Statement {
+    fn compiled(sql: &str, look: Option<Look>, stored_rows: i64) -> Statement {
         let request = Request { database: None, now_seconds: NOW, timezone: None, is_distributed: false };
-        let compile = |preflights| match compile_with(
-            sql,
-            &request,
-            StoreState { look, preflights, ..StoreState::default() },
-        ) {
+        let facts = LISTED_TABLES.map(|table| ((Fact::Rows as u8, table.number), stored_rows)).into();
+        let view =
+            StoreView { contents: Contents { facts, ..Contents::default() }.into(), ..StoreView::default() };
+        match compile_for(sql, &request, view, Options { look, ..Options::default() }) {
             Ok(Compiled::Select(statement)) => statement,
             other => panic!("{other:?}"),
-        };
-        let wanted = compile([].into()).preflights.into_iter();
-        let counts = wanted.filter(|it| it.sql.starts_with("SELECT toString(count())"));
-        compile(counts.map(|it| (it, stored_rows.into())).collect())
+        }
     }
 
     /// How far back each attempt reads, given the requests within some seconds.
@@ -159,7 +126,7 @@ mod tests {
         let sql = LIST.replace("{}", &range_seconds.to_string()) + " LIMIT 200";
         let (mut look, mut read) = (Some(Look::default()), vec![]);
         loop {
-            let statement = compiled(&sql, look, "9000000");
+            let statement = compiled(&sql, look, 9_000_000);
             let seconds = i64::from(NOW) - statement.seconds.unwrap().start;
             let rows = requests(seconds).clamp(0, 200).cast_unsigned();
             read.push(seconds);
@@ -205,8 +172,8 @@ mod tests {
             ("SELECT time, count(*) OVER () FROM logs ORDER BY time DESC", None),
             ("SELECT time FROM application ORDER BY time DESC", None),
         ] {
-            assert_eq!(start(sql, "9000000"), expected, "{sql}");
-            assert_eq!(start(sql, "9000"), None, "{sql}");
+            assert_eq!(start(sql, 9_000_000), expected, "{sql}");
+            assert_eq!(start(sql, 9_000), None, "{sql}");
         }
     }
 }

@@ -6,9 +6,7 @@ use metaflow_schema::{
     ddl::RESOURCES,
     enums::{EnumValue, Kind},
     epochs::SHORT_LIVED_KINDS,
-    names,
-    rollup::Rollup,
-    service,
+    names, service,
 };
 
 use super::{
@@ -23,7 +21,6 @@ use crate::{
     clock::Clock,
     error::clip,
     render::{Registry, Sql, attribute_text, listing, source_of, text},
-    rollup::Freshness,
     selection::{Expr, ExprKind, Name, Predicate, Relation, field},
 };
 
@@ -127,10 +124,6 @@ impl TagValues<'_> {
             return Ok(listing::planned_keys(&plan));
         }
         let (table, condition) = self.rows(filter.as_ref(), budget)?;
-        if Rollup::of(table).is_some() {
-            // That makes the querier look up the job's progress.
-            budget.record_read(format!("reads {}", table.name), Freshness::default());
-        }
         let condition = Sql::all(condition.into_iter().chain([tag::exists(&tag.value)]).collect());
         Ok(listing::stored_keys(table, &keys, &condition))
     }
@@ -168,7 +161,7 @@ impl TagValues<'_> {
         let (family, used_since) = (self.source.family, range.used_since(self.clock));
         let mut scope = Scope { family, columns: &[], clock: self.clock, budget, used_since };
         let condition = filter.map(|filter| scope.condition(filter)).transpose()?;
-        Ok((self.source.table(range, None, self.clock, budget), condition))
+        Ok((self.source.table(range, None, self.clock), condition))
     }
 
     /// The filter as a condition on `value`, combined with `of_kind`. Returns `None` if the filter references

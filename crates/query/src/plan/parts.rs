@@ -44,8 +44,29 @@ pub(super) struct Needs {
     pub(super) has_total: bool,
     /// Whether something is divided by the length of the whole range.
     pub(super) has_rate: bool,
+    /// Whether the length of the range or of a bucket is used.
+    pub(super) has_duration: bool,
     /// Whether names are looked up before the limit.
     pub(super) sorts_by_name: bool,
+}
+
+/// How the tables of a plan limit the time that it covers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Sources {
+    /// See [`reads_older_hours`].
+    pub(super) has_older_hours: bool,
+    /// Whether its last rows are the agents' per-minute ones.
+    pub(super) ends_with_minutes: bool,
+}
+
+impl Sources {
+    pub(super) fn of(plan: &Plan, range: Range, clock: &Clock) -> Self {
+        let last = plan.registry.parts.last().map_or(plan.table, |part| part.table);
+        Self {
+            has_older_hours: reads_older_hours(plan, range, clock),
+            ends_with_minutes: Rollup::of(last).is_some_and(|rollup| std::ptr::eq(rollup.raw_minutes, last)),
+        }
+    }
 }
 
 impl Planner<'_> {
@@ -122,7 +143,7 @@ impl Planner<'_> {
             return false;
         };
         let interval_max = self.interval_max(filter);
-        let range = self.range.rows(self.unit()).start..self.range.rows(self.end_unit()).end;
+        let range = self.before_end(self.range.rows(self.unit()).start..self.range.rows(self.end_unit()).end);
         let progress = self.clock.store.rollups.unwrap_or_default();
         let minutes = whole(&range, MINUTE, progress.minutes_until);
         // Hourly rows only exist as rollups.

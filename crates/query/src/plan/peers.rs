@@ -6,12 +6,12 @@ use metaflow_schema::{Column, Table};
 
 use super::{
     Planner,
-    counting::{columns, request_condition},
+    counting::{columns, request_condition, server_conditions},
     range::{self, Range},
 };
 use crate::render::{
     Sql,
-    peers::{Evidence, NameableLinks, Peers, SIDES, Unnamed, is_peer_tag, is_unresolved},
+    peers::{Evidence, Peers, SIDES, Unnamed, is_peer_tag, is_unresolved},
 };
 
 /// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
@@ -39,6 +39,8 @@ impl Planner<'_> {
             let is_kept = |name: &str| name.starts_with("auto_") || filtered.iter().any(|it| it.name == name);
             columns.retain(|column| is_kept(&column.name));
         }
+        let links = self.clock.store.findings(&range.rows(1)).nameable_links;
+        columns.retain(|column| links[usize::from(column.side == SIDES[1])] > 0);
         let is_needed = !columns.is_empty() && !self.selection.stored_tags;
         let Some(source) = self.evidence_table(table).filter(|_| is_needed) else { return (filter, None) };
         let now = i64::from(self.clock.now_seconds);
@@ -52,48 +54,26 @@ impl Planner<'_> {
         let servers = self.named_servers(table, filter.as_ref());
         // Sides are compared by all rows of the servers that a filter names, so those all need their names.
         let requests = request_condition(table, filter.as_ref().filter(|_| servers.is_none()));
-        let evidence = |sides: &[&str]| {
-            let is_own_evidence = std::ptr::eq(table, source) && minutes_until.is_none();
-            let mut terms =
-                vec![self.possible_servers(table, filter.as_ref()), requests.clone(), any_unresolved(sides)];
-            terms.retain(|term| *term != Sql::Integer(1));
-            let (condition, is_selective) = (Sql::all(terms), requests != Sql::Integer(1));
-            let (servers, unnamed) = match servers.clone() {
-                servers if !is_own_evidence => (servers, Some(Unnamed { table, condition, is_selective })),
-                servers => (servers.or(Some(condition)), None),
-            };
-            Evidence { table: source, minutes_until, lower, upper, servers, unnamed }
+        let is_selective = requests != Sql::Integer(1);
+        let mut terms =
+            vec![possible_servers(table, filter.as_ref()), requests, any_unresolved(&sides_of(&columns))];
+        terms.retain(|term| *term != Sql::Integer(1));
+        let condition = Sql::all(terms);
+        let (servers, unnamed) = if std::ptr::eq(table, source) && minutes_until.is_none() {
+            (servers.or(Some(condition)), None)
+        } else {
+            (servers, Some(Unnamed { table, condition, is_selective }))
         };
-        let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
-        // Statements share a preflight for both sides, but the primary key finds only unresolved servers.
-        let sides = if self.is_large() && servers.is_none() { sides_of(&columns) } else { SIDES.into() };
-        // A long range nearly always has a peer to name, but on several shards it also matters how many.
-        let found = (!is_hourly || self.is_distributed)
-            .then(|| self.nameable_links(&evidence(&sides), &columns, is_hourly))
-            .flatten();
-        columns.retain(|column| found.is_none_or(|it| it.has(column.side)));
-        if columns.is_empty() {
-            return (filter, None);
-        }
-        let evidence = evidence(&sides_of(&columns));
+        let evidence = Evidence { table: source, minutes_until, lower, upper, servers, unnamed };
+        let seconds = upper.unwrap_or(now) - lower;
+        let is_hourly = seconds > MINUTES_RANGE_MAX;
+        let periods = seconds.max(0) / if is_hourly { 3_600 } else { 60 } + 1;
+        let entries = i64::from(links[0].max(links[1])).saturating_mul(periods);
         let mut peers = Peers { arrays: vec![], columns, is_hourly };
-        peers.define(&evidence, (self.is_distributed, found), |subquery| self.budget.constant(subquery));
+        peers.define(&evidence, self.is_distributed, entries, |subquery| self.budget.constant(subquery));
         let mut terms = vec![];
         filter.iter().for_each(|filter| key_conditions(table, filter, &mut terms));
         (filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect())), Some(peers))
-    }
-
-    /// `None` until the preflights have run.
-    fn nameable_links(&self, rows: &Evidence, tags: &[&Column], is_hourly: bool) -> Option<NameableLinks> {
-        let run = |sql| self.budget.preflight(&self.clock.store, sql, &rows.conditions());
-        let needs_clients = sides_of(tags).contains(&SIDES[0]);
-        if !needs_clients
-            && let Some(sql) = rows.count_unresolved_servers()
-            && run(sql)? == "0"
-        {
-            return Some(NameableLinks::NONE);
-        }
-        NameableLinks::parse(run(rows.preflight(is_hourly))?)
     }
 
     /// Logs are larger than their metrics and may be sampled, so their peers are looked up in the metrics.
@@ -109,13 +89,8 @@ impl Planner<'_> {
     /// Selects the servers whose links matter by primary key, if the filter names them. A row can only be
     /// named as a service if that service's own rows have its server.
     pub(super) fn named_servers(&self, table: &Table, filter: Option<&Sql>) -> Option<Sql> {
-        let conditions = self.selected_servers(filter);
+        let conditions = server_conditions(filter);
         (!peer_tags(table, &conditions).is_empty()).then(|| Sql::all(conditions))
-    }
-
-    /// A condition on stored tags for the servers that a filter may select, once their rows are named.
-    pub(super) fn possible_servers(&self, table: &Table, filter: Option<&Sql>) -> Sql {
-        Sql::all(self.selected_servers(filter).into_iter().map(|it| or_nameable(table, it)).collect())
     }
 }
 
@@ -134,8 +109,13 @@ fn any_unresolved(sides: &[&str]) -> Sql {
     Sql::any(sides.iter().copied().map(is_unresolved).collect())
 }
 
+/// A condition on stored tags for the servers that a filter may select, once their rows are named.
+fn possible_servers(table: &Table, filter: Option<&Sql>) -> Sql {
+    Sql::all(server_conditions(filter).into_iter().map(|condition| or_nameable(table, condition)).collect())
+}
+
 /// Widens a condition to the rows that may satisfy it once their peers are named.
-pub(super) fn or_nameable(table: &Table, condition: Sql) -> Sql {
+fn or_nameable(table: &Table, condition: Sql) -> Sql {
     let unresolved = sides_of(&peer_tags(table, [&condition])).into_iter().map(is_unresolved);
     Sql::any([condition].into_iter().chain(unresolved).collect())
 }

@@ -3,9 +3,8 @@
 use metaflow_schema::{
     Table,
     catalog::{self, LogicalTable},
-    ddl::{DROPPED, dropped_key},
     epochs::UsedSince,
-    retention::{DAYS_MAX, KEPT_SECONDS, Signal},
+    retention::{DAYS_MAX, Signal},
     rollup::Rollup,
     tables::{SERIES, rollup::MANIFEST},
 };
@@ -16,8 +15,9 @@ use crate::{
     Error, Request,
     clock::Clock,
     error::{clip, nearest},
-    render::{Sql, counting::Seconds},
+    render::counting::Seconds,
     selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
+    view::Fact,
 };
 
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
@@ -103,20 +103,8 @@ pub(super) fn first_stored(table: &Table, clock: &Clock) -> i64 {
 }
 
 /// The end of the last partition of a table that was dropped to free disk space, if it is after `start`.
-fn dropped_until(table: &Table, start: i64, clock: &Clock, budget: &Budget) -> Option<i64> {
-    let length = i64::from(table.partition.seconds()?);
-    if (start.div_euclid(length) + 1) * length + i64::from(KEPT_SECONDS) > i64::from(clock.now_seconds) {
-        return None;
-    }
-    // One for all tables, so that the statements of a page share it.
-    let sql = format!(
-        "SELECT arrayStringConcat(groupArray(concat(table_number, ':', version)), ' ') FROM {DROPPED}"
-    );
-    let drops = budget.preflight(&clock.store, sql, &Sql::Integer(1))?.split(' ');
-    let own = drops
-        .filter_map(|it| it.split_once(':'))
-        .filter(|(number, _)| number.parse() == Ok(dropped_key(table)));
-    own.filter_map(|(_, until)| until.parse().ok()).max().filter(|until| start < *until)
+fn dropped_until(table: &Table, start: i64, clock: &Clock) -> Option<i64> {
+    clock.store.fact(Fact::DroppedUntil, table).filter(|until| start < *until)
 }
 
 impl Range {
@@ -156,9 +144,9 @@ impl Range {
         [note].into_iter().chain(Rollup::of(minutes).and_then(|it| self.expiry_note(it.hours, clock)))
     }
 
-    /// See [`crate::StoreState::ends_ranges_now`].
+    /// See [`crate::Options::ends_ranges_now`].
     pub(super) fn implied_end(self, table: &Table, clock: &Clock) -> Option<Predicate> {
-        let lower = self.lower.filter(|_| clock.store.ends_ranges_now && self.upper.is_none())?;
+        let lower = self.lower.filter(|_| clock.options.ends_ranges_now && self.upper.is_none())?;
         let (now, is_coarse) = (i64::from(clock.now_seconds), table.interval.is_some_and(|it| it > 1));
         // The row of the current minute also has later seconds. A shorter range may have no other.
         let end = if is_coarse && now - lower >= 119 { (now + 1) / 60 * 60 } else { now + 1 };
@@ -184,8 +172,8 @@ impl Range {
     }
 
     /// Whether a full disk has cost a table the start of this range.
-    fn was_dropped(self, table: &Table, clock: &Clock, budget: &Budget) -> bool {
-        self.lower.is_some_and(|start| dropped_until(table, start, clock, budget).is_some())
+    fn was_dropped(self, table: &Table, clock: &Clock) -> bool {
+        self.lower.is_some_and(|start| dropped_until(table, start, clock).is_some())
     }
 
     /// Records that a table is read for `read`, which is a part of this range, and how much of that a full
@@ -201,7 +189,7 @@ impl Range {
         let signal = Signal::of(table).filter(|_| !std::ptr::eq(table, &SERIES));
         let Some((start, signal)) = self.start(clock).or(self.upper).zip(signal) else { return };
         let start = start.max(read.start).max(first_stored(table, clock));
-        if let Some(until) = dropped_until(table, start, clock, budget).filter(|_| start < read.end) {
+        if let Some(until) = dropped_until(table, start, clock).filter(|_| start < read.end) {
             budget.record_dropped(until.min(read.end), signal);
         }
     }
@@ -219,12 +207,10 @@ impl Range {
             ..self.upper.map_or(END, |it| END.min(floor(it) + interval))
     }
 
-    /// Seconds covered so far by the rows in the range, given the intervals of the first and the last. `None`
-    /// without a lower bound.
-    pub(crate) fn covered(&self, [first, last]: [i64; 2], now: u32) -> Option<i64> {
-        // The last interval may be incomplete.
-        let end = self.rows(last).end.min(i64::from(now) + 1);
-        self.lower.map(|_| (end - self.rows(first).start).max(1))
+    /// Seconds covered by the rows in the range that are before `until`, given the intervals of the first and
+    /// the last. `None` without a lower bound.
+    pub(crate) fn covered(&self, [first, last]: [i64; 2], until: i64) -> Option<i64> {
+        self.lower.map(|_| (self.rows(last).end.min(until) - self.rows(first).start).max(1))
     }
 }
 
@@ -299,17 +285,11 @@ impl Source {
 
     /// Picks the table to read: the [`Self::written_table`], or its hourly rollup if it has lost the start of
     /// the range, or all of it.
-    pub(super) fn table(
-        &self,
-        range: Range,
-        bucket_micros: Option<u64>,
-        clock: &Clock,
-        budget: &Budget,
-    ) -> &'static Table {
+    pub(super) fn table(&self, range: Range, bucket_micros: Option<u64>, clock: &Clock) -> &'static Table {
         let is_exact = range.length_if_unaligned().is_some_and(|it| it <= EXACT_SECONDS_MAX);
         let resolution_micros = bucket_micros.or_else(|| is_exact.then_some(1_000_000));
         let mut table = self.written_table(range, resolution_micros, clock);
-        if self.table.is_none() && table.interval == Some(1) && range.was_dropped(table, clock, budget) {
+        if self.table.is_none() && table.interval == Some(1) && range.was_dropped(table, clock) {
             table = self.written_table(range, None, clock);
         }
         let is_lost = range.start(clock).or(range.upper).is_some_and(|it| it < first_stored(table, clock));
@@ -356,15 +336,7 @@ mod tests {
         match source(&name, &request) {
             Ok(source) => {
                 let (range, clock) = (Range { lower, upper: None }, Clock::new(&request).unwrap());
-                source
-                    .table(
-                        range,
-                        bucket_seconds.map(|seconds| seconds * 1_000_000),
-                        &clock,
-                        &Budget::default(),
-                    )
-                    .name
-                    .to_owned()
+                source.table(range, bucket_seconds.map(|seconds| seconds * 1_000_000), &clock).name.to_owned()
             }
             Err(error) => error.to_string(),
         }
@@ -414,7 +386,7 @@ mod tests {
             (10_010, 10_049, 60, true),
         ] {
             let range = Range { lower: Some(lower), upper: Some(upper) };
-            let table = source.table(range, None, &clock, &Budget::default());
+            let table = source.table(range, None, &clock);
             let found = (table.interval, source.note(range, false, table).is_some());
             assert_eq!(found, (Some(interval), has_note), "{range:?}");
         }
@@ -423,8 +395,8 @@ mod tests {
     #[test]
     fn a_rules_range_ends_with_the_last_whole_row_before_now() {
         let request = Request { database: None, now_seconds: 6_030, timezone: None, is_distributed: false };
-        let store = crate::StoreState { ends_ranges_now: true, ..Default::default() };
-        let clock = Clock::new(&request).unwrap().with_store(store);
+        let options = crate::Options { ends_ranges_now: true, ..Default::default() };
+        let clock = Clock::new(&request).unwrap().with_options(options);
         for (name, lower, upper, expected) in [
             ("application.1s", Some(5_731), None, Some(6_030)),
             ("application.1m", Some(5_731), None, Some(5_999)),
@@ -467,7 +439,7 @@ mod tests {
             (None, Some(100), 1, None),
         ] {
             assert_eq!(
-                Range { lower, upper }.covered([interval; 2], 1_000),
+                Range { lower, upper }.covered([interval; 2], 1_001),
                 expected,
                 "{lower:?} {upper:?} {interval}"
             );

@@ -44,7 +44,7 @@ impl Planner<'_> {
 
     /// Makes the plan read a projection, if one serves any of its range. `filter` lacks the range's bounds.
     pub(super) fn read_stored_counts(&mut self, filter: &[Sql]) -> bool {
-        let range = self.range.rows(1);
+        let range = self.before_end(self.range.rows(1));
         let serves = |counts: Counts| {
             let mut periods = whole(&range, counts.period_seconds.into(), u32::MAX);
             if range.end == END {

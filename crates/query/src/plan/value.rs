@@ -195,17 +195,19 @@ impl Planner<'_> {
         Some(Sql::Infix("/", vec![bucket, Sql::Integer(1_000_000)]))
     }
 
-    /// The seconds that a group covers: the width of its bucket or of its rows, else the query's time range,
-    /// else the time between its first and last row.
+    /// The seconds that a group covers: its part of its bucket or of its rows' interval, else the query's time
+    /// range, else the time between its first and last row.
     pub(super) fn seconds(&mut self) -> Sql {
+        self.needs.has_duration = true;
         if let Some(micros) = self.bucket_micros {
             return match micros % 1_000_000 {
                 0 => self.seconds_of_bucket((micros / 1_000_000).cast_signed()),
                 _ => Sql::Float(micros as f64 / 1e6),
             };
         }
-        if self.selection.group_by.iter().any(|key| key.as_field().is_some_and(|name| name.text == "time")) {
-            return Sql::Integer(self.unit().into());
+        let is_time = |key: &&Expr| key.as_field().is_some_and(|name| name.text == "time");
+        if let Some(time) = self.selection.group_by.iter().find(is_time) {
+            return self.seconds_of_row(time);
         }
         self.needs.has_rate = true;
         if let Some(seconds) = self.seconds_of_range() {
@@ -217,10 +219,8 @@ impl Planner<'_> {
         let last = self.registry.aggregate(plain("max", vec![second.clone()]));
         let first = self.registry.aggregate(plain("min", vec![second]));
         self.registry.condition = condition;
-        Sql::Infix(
-            "+",
-            vec![Sql::Infix("-", vec![last, first]), Sql::Integer(self.table.interval.unwrap_or(1).into())],
-        )
+        let end = Sql::Infix("+", vec![last, Sql::Integer(self.unit().into())]);
+        self.seconds_between(first, end)
     }
 }
 

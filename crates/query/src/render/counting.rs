@@ -9,14 +9,14 @@
 //!   server has no client, so it counts only for services, as a third side of the server's pool.
 //! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
 //!   They also name [`clients`] without an agent. The job finds the [`aliases`] that those rules miss.
-//!   Queries read only the [`stand_ins`] among them, which the job has [`recorded`](mod@recorded).
+//!   Queries read only the [`stand_ins`] among them, which are part of the job's [`findings`].
 
 pub(crate) mod aliases;
 pub(crate) mod callers;
 pub(crate) mod clients;
 mod columns;
+pub(crate) mod findings;
 pub(crate) mod open;
-pub(crate) mod recorded;
 pub(crate) mod spans;
 pub(crate) mod stand_ins;
 
@@ -31,7 +31,6 @@ use metaflow_schema::{
 };
 
 use super::{Sql, Writer};
-use open::{Examined, OpenMinutes, OpenSides};
 use spans::{CALL, CLIENT_SPAN, SpanRows, Spans};
 
 /// Identifies a request in the request log, on all sides.
@@ -91,11 +90,7 @@ pub(crate) struct Counting {
     pub(crate) range: Seconds,
     /// Departures are recorded before this second.
     pub(crate) closed_until: i64,
-    /// Whether the last closed minute is recent enough for its sides to continue.
-    pub(crate) continues: bool,
     pub(crate) generations: Generations,
-    /// Set if a preflight has chosen the sides of the open minutes.
-    pub(crate) open_sides: Option<OpenSides>,
     /// The spans that are read from the table itself.
     pub(crate) spans: Spans,
     /// Set if spans are read with their callers instead.
@@ -263,7 +258,7 @@ pub(crate) fn value_within(time: &str, range: &Seconds) -> String {
 /// A string takes the column's type. With a `DateTime` as the end of a range, ClickHouse would skip a log's
 /// parts that start within the last second, and with a `DateTime64`, it would convert each row of other
 /// tables.
-fn time_literal(second: i64) -> String {
+pub(crate) fn time_literal(second: i64) -> String {
     let time = jiff::Timestamp::from_second(second.clamp(0, u32::MAX.into())).unwrap_or_default();
     time.strftime("'%F %T'").to_string()
 }
@@ -305,7 +300,7 @@ struct Query<'a> {
 
 impl Query<'_> {
     fn condition(&self) -> String {
-        let Counting { preferred, ref range, closed_until, continues, generations, .. } = *self.counting;
+        let Counting { preferred, ref range, closed_until, .. } = *self.counting;
         let (links, side, second) = (self.links, self.links.side(), self.links.second());
         let link = link_key(&links.server(""), "client_key");
         let unless = |has_departed: String| format!("({side} = {}) != ({has_departed})", preferred as u8);
@@ -314,16 +309,7 @@ impl Query<'_> {
             let departures = self.departures();
             unless(keys.map(|key| format!("{key} + {side} IN ({departures})")).join(" OR "))
         };
-        let open = || match &self.counting.open_sides {
-            Some(sides) => format!("{side} = {}", sides.winner(links, preferred)),
-            None => {
-                let range = range.start.max(closed_until)..range.end;
-                let continued = continues.then_some((closed_until, generations));
-                let examined = Examined::Matching(&self.servers);
-                let minutes = OpenMinutes { links, range, examined, continued };
-                unless(format!("{link} + {side} IN ({})", minutes.departures(preferred)))
-            }
-        };
+        let open = || unless(open::has_departed(links, preferred));
         let wins = match (range.start < closed_until, range.end > closed_until) {
             (_, false) => closed(),
             (false, true) => open(),

@@ -21,7 +21,7 @@ use metaflow_schema::{
 
 use super::{
     Sql,
-    counting::{link_key, name},
+    counting::{Seconds, link_key, name, within},
     text,
 };
 
@@ -31,38 +31,12 @@ pub(crate) const SIDES: [&str; 2] = ["_0", "_1"];
 const TYPED_TAGS: [&str; 3] = ["auto_service", "auto_instance", "l3_device"];
 /// A peer is named if its own rows in one minute have at most this many host IDs.
 const HOST_IDS_MAX: u8 = 2;
-/// The columns that select servers and show whether their peers can be named.
-const LINK_COLUMNS: &str = "time, start_second, server_key, client_key, observation_point, \
-    auto_service_type_0, auto_service_type_1, auto_service_id_1, ip_1, server_port, protocol";
 /// A row's minute.
 const MINUTE: &str = "intDiv(toUnixTimestamp(time), 60)";
 /// What [`named_links`] has for a tag without a value. Tags have at most 32 bits.
 pub(crate) const UNKNOWN_TAG: u64 = 1 << 32;
 /// Copying the arrays was faster with 20,000 links and slower with 60,000. With 200,000, it took 10 GB.
-const COPIED_LINKS_MAX: u64 = 10_000;
-
-/// The number of links whose client and whose server may get a name, from [`Evidence::preflight`]. A link
-/// counts once for each minute or hour.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct NameableLinks([u64; 2]);
-
-impl NameableLinks {
-    pub(crate) const NONE: Self = Self([0, 0]);
-
-    pub(crate) fn parse(result: &str) -> Option<Self> {
-        let (clients, servers) = result.split_once(' ')?;
-        Some(Self([clients.parse().ok()?, servers.parse().ok()?]))
-    }
-
-    /// `side` is one of [`SIDES`].
-    pub(crate) fn has(self, side: &str) -> bool {
-        self.0[usize::from(side == SIDES[1])] > 0
-    }
-
-    fn count(self) -> u64 {
-        self.0[0].max(self.0[1])
-    }
-}
+const COPIED_LINKS_MAX: i64 = 10_000;
 
 /// What a statement looks up about unresolved peers.
 #[derive(Debug)]
@@ -130,16 +104,17 @@ impl Peers {
         format!("SELECT ({}) FROM ({links})", arrays.join(", "))
     }
 
-    /// Defines the subquery as a constant. On several shards, so is each of its arrays unless a preflight has
-    /// `found` few links. ClickHouse then analyzes the subquery again for each array, which takes seconds in
-    /// all, but does not copy the arrays into every expression that it sends to the shards.
+    /// Defines the subquery as a constant. On several shards, so is each of its arrays if they may have many
+    /// `entries`. ClickHouse then analyzes the subquery again for each array, which takes seconds in all, but
+    /// does not copy the arrays into every expression that it sends to the shards.
     pub(crate) fn define(
         &mut self,
         evidence: &Evidence,
-        (is_distributed, found): (bool, Option<NameableLinks>),
+        is_distributed: bool,
+        entries: i64,
         constant: impl Fn(String) -> usize,
     ) {
-        let has_many = is_distributed && found.is_none_or(|it| it.count() > COPIED_LINKS_MAX);
+        let has_many = is_distributed && entries > COPIED_LINKS_MAX;
         let define = |subquery| text(&Sql::Constant(constant(subquery)));
         let aliases = is_distributed.then(|| define(host_aliases()));
         let tuple = define(self.subquery(evidence, aliases.as_deref()));
@@ -185,10 +160,30 @@ pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_distribut
     format!("{links} AND arrayMin(named) != {UNKNOWN_TAG}")
 }
 
-/// A query that returns a row if [`named_links`] may.
-pub(crate) fn any_to_name(evidence: &Evidence) -> String {
-    let condition = SIDES.map(|side| evidence.can_be_named(side)).join(" OR ");
-    format!("SELECT 1 {} GROUP BY {} HAVING {condition} LIMIT 1", evidence.rows(LINK_COLUMNS), link("minute"))
+/// A query for the numbers of links in a range whose client and whose server may get a name. Each table's
+/// rows are labeled when they arrive, so a peer may be unresolved in only one of them.
+pub(crate) fn count_nameable(tables: &[&'static Table], range: &Seconds) -> String {
+    let bits = |[client, server]: [String; 2]| format!("groupBitOr(({client}) + 2 * ({server}))");
+    let unresolved = SIDES.map(|side| text(&is_unresolved(side)));
+    let links_of = |table: &&'static Table| {
+        let margin = i64::from(if table.interval == Some(60) { 60 } else { BOUNDARY_SECONDS });
+        // Names come from the metrics.
+        let is_wanted = if table.interval.is_some() { "1".to_owned() } else { unresolved.join(" OR ") };
+        format!(
+            "SELECT {} AS link, {} AS unnamed, {} AS own FROM {} WHERE {} AND client_key > {ANY_CLIENT_KEY} \
+             AND ({is_wanted}) GROUP BY link",
+            link_key("server_key", "client_key"),
+            bits(unresolved.clone()),
+            bits(SIDES.map(is_own)),
+            name(table),
+            within(&(range.start - margin..range.end + margin)),
+        )
+    };
+    format!(
+        "SELECT countIf(bitTest(sides, 0)), countIf(bitTest(sides, 1)) FROM (SELECT bitAnd(groupBitOr(\
+         unnamed), groupBitOr(own)) AS sides FROM ({}) GROUP BY link)",
+        Vec::from_iter(tables.iter().map(links_of)).join(" UNION ALL "),
+    )
 }
 
 /// The `link` of [`named_links`] that a row belongs to.
@@ -206,40 +201,11 @@ fn link(time: &str) -> String {
 }
 
 impl Evidence {
-    /// All conditions on rows.
-    pub(crate) fn conditions(&self) -> Sql {
-        Sql::all(self.servers.iter().chain(self.unnamed.as_ref().map(|it| &it.condition)).cloned().collect())
-    }
-
     /// The condition that a link has both rows in which a side is unresolved and rows from that side's host.
     fn can_be_named(&self, side: &str) -> String {
         let is_unnamed =
             if self.unnamed.is_some() { format!("(unnamed{side})") } else { text(&is_unresolved(side)) };
         format!("max{is_unnamed} AND max({})", is_own(side))
-    }
-
-    /// A preflight for [`NameableLinks::parse`].
-    pub(crate) fn preflight(&self, is_hourly: bool) -> String {
-        let [client, server] = SIDES.map(|side| self.can_be_named(side));
-        format!(
-            "SELECT concat(countIf(client), ' ', countIf(server)) FROM (\
-             SELECT {client} AS client, {server} AS server {} GROUP BY {})",
-            self.rows(LINK_COLUMNS),
-            period_link("minute", is_hourly),
-        )
-    }
-
-    /// If the rows are those of some services, a preflight that returns 0 if none of their servers is
-    /// unresolved in any row. That is usual, and takes half as long to find out as [`Self::preflight`].
-    pub(crate) fn count_unresolved_servers(&self) -> Option<String> {
-        let servers = text(self.servers.as_ref().filter(|it| selects_only_names(it))?);
-        let (links, evidence) = (self.has_link(), self.source(LINK_COLUMNS));
-        Some(format!(
-            "SELECT toString(count()) FROM {} WHERE {links} AND {} \
-             AND server_key IN (SELECT server_key FROM {evidence} WHERE {links} AND {servers})",
-            name(self.unnamed.as_ref().map_or(self.table, |it| it.table)),
-            text(&is_unresolved(SIDES[1])),
-        ))
     }
 
     /// The condition that a row is in the range and has a link.
@@ -255,21 +221,21 @@ impl Evidence {
             let host = aliases.map_or_else(|| id.clone(), |it| format!("transform({id}, {it}.1, {it}.2)"));
             format!("minIf({host}, {id} != 0) = maxIf({host}, {id} != 0)")
         });
-        let rows = self.rows("*");
+        let rows = self.rows();
         format!(
             "SELECT {link} AS link, {aggregates} {rows} GROUP BY link HAVING {one_client} AND {one_server}"
         )
     }
 
     /// The clauses that select the rows of the relevant servers, each with its `minute`.
-    fn rows(&self, columns: &str) -> String {
+    fn rows(&self) -> String {
         // Two hosts may stamp one request on different sides of a minute boundary.
         let minutes = ["-", "+"].map(|sign| {
             format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
         });
         let by_minute = format!("ARRAY JOIN arrayDistinct([{}]) AS minute", minutes.join(", "));
         let links = self.has_link();
-        let (table, mut filter) = (self.source(columns), links.clone());
+        let (table, mut filter) = (self.source(), links.clone());
         if let Some(servers) = &self.servers {
             let keys_of =
                 |table: &str| format!("SELECT server_key FROM {table} WHERE {links} AND {}", text(servers));
@@ -300,7 +266,7 @@ impl Evidence {
         )
     }
 
-    fn source(&self, columns: &str) -> String {
+    fn source(&self) -> String {
         let Some((until, rollup)) = self.minutes_until.zip(Rollup::of(self.table)) else {
             return name(self.table);
         };
@@ -308,7 +274,7 @@ impl Evidence {
         let [minutes, seconds] =
             [(rollup.raw_minutes, "<"), (rollup.raw_seconds, ">=")].map(|(table, operator)| {
                 format!(
-                    "SELECT {columns} FROM {} WHERE time {operator} toDateTime({until}, 'UTC') AND {}",
+                    "SELECT * FROM {} WHERE time {operator} toDateTime({until}, 'UTC') AND {}",
                     name(table),
                     self.range(),
                 )

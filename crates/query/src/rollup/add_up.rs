@@ -10,10 +10,14 @@ use metaflow_schema::{
     tables::rollup::DEPARTURES,
 };
 
-use super::{Side, Spans, StandIns, seconds};
+use super::{Findings, Side, seconds};
 use crate::render::{
     Sql,
-    counting::{self, Counting, Generations, Links, callers::Joined, name, within},
+    counting::{
+        self, Counting, Generations, Links,
+        findings::{Join, SpanPlan},
+        name, within,
+    },
     peers::{self, Evidence, UNKNOWN_TAG, is_peer_tag},
     text,
 };
@@ -28,19 +32,9 @@ pub struct Sources<'a> {
     /// Makes a subquery read all regions. Each region adds up only its own rows.
     pub across_shards: &'a (dyn Fn(&str) -> String + Sync),
     pub is_distributed: bool,
-    pub spans: StoredSpans,
-}
-
-/// What a range has of spans.
-#[derive(Debug, Default)]
-pub struct StoredSpans {
-    /// Those in the table, and those that are stored themselves.
-    pub kinds: [Spans; 2],
-    /// Whether callers without an agent may be the clients in agents' rows.
-    pub names_clients: bool,
-    pub stand_ins: StandIns,
+    pub findings: &'a Findings,
     /// Before this Unix second, single spans may be missing, and their metric rows count instead.
-    pub from: u32,
+    pub spans_from: u32,
 }
 
 /// The servers whose rows are added up. Both raw tables give the same sums for a server's minute if they have
@@ -62,19 +56,9 @@ struct Branch<'a> {
     names_peers: bool,
 }
 
-/// A statement that returns a row if a peer that was stored as an address has its own rows. Few do.
-pub fn has_peers_to_name(table: &'static Table, range: &Range<u32>) -> String {
-    peers::any_to_name(&evidence(table, range))
-}
-
 /// A statement that inserts the rows of all levels into `target`. The generation's departures must be stored.
-pub fn add_up_minutes(
-    rollup: &Rollup,
-    target: &str,
-    sources: &Sources<'_>,
-    generation: u64,
-    names_peers: bool,
-) -> String {
+pub fn add_up_minutes(rollup: &Rollup, target: &str, sources: &Sources<'_>, generation: u64) -> String {
+    let names_peers = sources.findings.nameable_links != [0; 2];
     let branches = [Side::Server, Side::Client].map(|preferred| {
         let is_own = |level: &Level| (*level == Level::Edge) == (preferred == Side::Client);
         let levels = rollup.levels.iter().copied().filter(is_own).collect();
@@ -219,15 +203,12 @@ impl Branch<'_> {
 
     /// What follows `FROM` in a query for these values.
     fn counted_rows(&self, values: &str) -> String {
-        let Sources { table, ref range, across_shards, ref spans, .. } = *self.sources;
-        let StoredSpans { kinds: [own, stored], names_clients, ref stand_ins, from } = *spans;
-        let is_edge = self.preferred == Side::Client;
-        let stand_ins = stand_ins.without_probes();
-        let stand_ins = if is_edge { stand_ins } else { stand_ins.without_calls() };
-        let joined =
-            Joined { spans: stored, from: from.into(), settled_until: range.end.into(), names_clients };
-        let joined =
-            joined.narrowed(&stand_ins).filter(|_| is_edge && own != Spans::None && from < range.end);
+        let Sources { table, ref range, across_shards, findings, spans_from, .. } = *self.sources;
+        let join = match self.preferred {
+            Side::Client => Join::Edges { from: spans_from.into(), settled_until: range.end.into() },
+            Side::Server | Side::Between => Join::None,
+        };
+        let SpanPlan { spans, joined, stand_ins } = findings.plan(table, &seconds(range), join);
         let counts = Counting {
             table: table.number,
             preferred: self.preferred,
@@ -235,9 +216,7 @@ impl Branch<'_> {
             narrowing: None,
             range: seconds(range),
             closed_until: range.end.into(),
-            continues: false,
-            open_sides: None,
-            spans: if joined.is_some() && from <= range.start { Spans::None } else { stand_ins.narrow(own) },
+            spans,
             joined,
             stand_ins,
             has_attribute: None,

@@ -28,7 +28,7 @@ mod restarts;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
 };
 
@@ -59,7 +59,7 @@ pub struct Departure {
     /// Unix seconds.
     pub seconds: Range<u32>,
     /// It changes no count, and only informs the open minutes: of the side that continues on a link without
-    /// rows in this minute, which may be the preferred one, or of [`Chooser::two_sided_links`].
+    /// rows in this minute, which may be the preferred one.
     pub is_idle: bool,
 }
 
@@ -132,31 +132,6 @@ impl Chooser<'_> {
                 out.push(Departure { server, client, preferred, winner, seconds, is_idle: false });
             }
         }
-    }
-
-    /// Records the links that both sides know, and that are therefore no part of their server's shared pool,
-    /// in the minutes that end with a departure of that pool or of the link itself. That is needed only for
-    /// edges, because the open minutes examine the servers whose own side does not count.
-    pub fn two_sided_links(&self, links: &[Difference], departures: &[Departure]) -> Vec<Departure> {
-        let (preferred, links) = (Side::Client, links.iter().filter(|it| it.is_two_sided));
-        let two_sided: HashSet<_> = links.clone().map(|it| (it.server, it.client)).collect();
-        let pool = |it: &Departure| {
-            let has_own = !it.is_idle && two_sided.contains(&(it.server, it.client));
-            (it.server, has_own.then_some(it.client), it.minute())
-        };
-        let departed = departures.iter().filter(|it| it.preferred == preferred && it.winner != preferred);
-        let pools: HashSet<_> = departed.filter(|it| it.seconds.end == it.minute() + 60).map(pool).collect();
-        let mut records = vec![];
-        for link @ &Difference { server, client, .. } in links {
-            let has_departed =
-                |start| [None, Some(client)].iter().any(|it| pools.contains(&(server, *it, start)));
-            for start in self.minutes_of(link).filter(|start| has_departed(*start)) {
-                // A record that ends this early continues no side.
-                let (winner, seconds) = (preferred, start..start + 1);
-                records.push(Departure { server, client, preferred, winner, seconds, is_idle: true });
-            }
-        }
-        records
     }
 
     /// The starts of the minutes in which a link has rows.

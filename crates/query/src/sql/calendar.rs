@@ -181,7 +181,7 @@ impl Interval {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Compiled, Request, StoreState, compile_with, rollup::Progress};
+    use crate::{Compiled, Request, StoreView, compile_with, rollup::Progress};
 
     #[test]
     fn closed_minutes_need_raw_rows_only_if_the_job_is_a_minute_late() {
@@ -198,7 +198,7 @@ mod tests {
             let range = format!("time >= {} AND time < closedUntil()", MINUTE - seconds);
             let query = format!("SELECT Sum(request) FROM application WHERE {range}");
             let rollups = Some(Progress { minutes_until: MINUTE - lag, ..Progress::default() });
-            let compiled = compile_with(&query, &request, StoreState { rollups, ..StoreState::default() });
+            let compiled = compile_with(&query, &request, StoreView { rollups, ..StoreView::default() });
             let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
             let last = statement.reads.last().unwrap();
             assert!(

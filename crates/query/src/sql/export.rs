@@ -17,7 +17,7 @@ use super::{
     system::{self, DEFAULT_DATABASE},
 };
 use crate::{
-    ColumnKind, Compiled, Error, ROWS_MAX, Request, Statement, StoreState, Value,
+    ColumnKind, Compiled, Error, ROWS_MAX, Request, Statement, StoreView, Value,
     clock::Clock,
     plan::{query::Composer, range},
     render::{SQL_BYTES_MAX, derived::set_operation, export::presented},
@@ -43,7 +43,7 @@ impl Export {
         &self,
         now_seconds: u32,
         is_distributed: bool,
-        store: StoreState,
+        store: StoreView,
     ) -> Result<(Statement, Format), Error> {
         let database = self.database.as_deref().filter(|name| *name != DEFAULT_DATABASE);
         let request = Request { database, now_seconds, timezone: self.timezone.as_deref(), is_distributed };

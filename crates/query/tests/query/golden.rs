@@ -5,7 +5,7 @@
 
 use std::{fmt::Write as _, fs, path::Path};
 
-use metaflow_query::{Compiled, Request, Statement, StoreState, Value, compile_with, rollup::Progress};
+use metaflow_query::{Compiled, Request, Statement, StoreView, Value, compile_with, rollup::Progress};
 
 #[test]
 fn output_matches_golden_files() {
@@ -35,7 +35,7 @@ fn output_matches_golden_files() {
 
 /// Leaves out the subqueries that choose sides, which `counting.sql` covers.
 fn abridged(text: &str) -> String {
-    let open = shorten(text, "(SELECT server + arrayJoin(clients)", |_| "(... open links)".to_owned());
+    let open = shorten(text, "(SELECT arrayJoin(argMax(", |_| "(... open links)".to_owned());
     let departures = shorten(&open, "(SELECT server + client", |_| "(... departures)".to_owned());
     let spans = shorten(&departures, "(SELECT auto_service_type_1, auto_service_id_1, minute", |_| {
         "(... observed services)".to_owned()
@@ -97,7 +97,7 @@ fn regenerate(golden: &str) -> String {
             hours_until: 1_699_999_200,
             ..Progress::default()
         });
-        match compile_with(line, &request, StoreState { rollups, ..StoreState::default() }) {
+        match compile_with(line, &request, StoreView { rollups, ..StoreView::default() }) {
             Ok(Compiled::Select(Statement { sql, columns, limits, notes, reads, .. })) => {
                 for column in columns {
                     writeln!(out, "-- {:?} {} [{}]", column.kind, column.name, column.unit).unwrap();

@@ -74,6 +74,25 @@ const PUBLICATION: &[Declared] = columns! {
     _ => span_kinds: Text Plain;
     /// for a minute, the roles, servers, hosts and ports of the spans that may count
     _ => stand_ins: Text Plain;
+    /// for a minute, the numbers of links whose client and whose server only its own rows name
+    _ => nameable_links: U64Array Plain;
+};
+
+const CHOICE: &[Declared] = columns! {
+    /// number of the table whose sides are meant; 0 in the row with what all of them have of spans and peers
+    _ => source: U8 Plain;
+    /// generation of the run that wrote the row
+    _ => version: U64 Plain, "ZSTD(1)";
+    /// for edges, a key for both sides of each server or link on which the usual side gives way to another
+    _ => edge_keys: U64Array Plain;
+    /// the same for services
+    _ => service_keys: U64Array Plain;
+    /// as in the manifest
+    _ => span_kinds: Text Plain;
+    /// as in the manifest
+    _ => stand_ins: Text Plain;
+    /// as in the manifest
+    _ => nameable_links: U64Array Plain;
 };
 
 const WATERMARKS: &[Declared] = columns! {
@@ -89,8 +108,6 @@ const WATERMARKS: &[Declared] = columns! {
     _ => stale_from: U32 Plain;
     /// end of the last such minute, or 0
     _ => stale_until: U32 Plain;
-    /// 1 if a recent minute has so many rows that queries rely on the manifest's stand_ins
-    _ => is_large: U8 Plain;
 };
 
 /// Fleet-wide queries select a level and a time range, and a service's page also a service.
@@ -212,5 +229,17 @@ pub static PROGRESS: Table = Table {
     partition: Partition::None,
     order_by: &["id"],
     parts: &[(WATERMARKS, 0)],
+    ..BOOKKEEPING
+};
+
+/// The job's provisional decisions.
+pub static OPEN_MINUTES: Table = Table {
+    name: "open_minutes",
+    family: "open_minutes",
+    doc: "What counts in the minutes that have not closed. A source's row with the highest version counts.",
+    engine: Engine::VersionedReplacingMergeTree,
+    partition: Partition::None,
+    order_by: &["source"],
+    parts: &[(CHOICE, 0)],
     ..BOOKKEEPING
 };

@@ -179,11 +179,11 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
             // Clients that do not know `partial` may still show the description.
             let warning = caveats.partial.iter().map(|partial| partial.message.clone());
             let notes: Vec<_> = warning.chain(notes).chain(caveats.delays()).collect();
-            let Caveats { partial, provisional_since, .. } = caveats;
+            let Caveats { partial, counted_until, provisional_since, .. } = caveats;
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(
                 StatusCode::OK,
-                &QueryResponse { opt_status, description, result, partial, provisional_since },
+                &QueryResponse { opt_status, description, result, partial, counted_until, provisional_since },
             )
         }
         Err(response) => response,

@@ -17,10 +17,11 @@ pub(super) struct Caveats {
     pub(super) partial: Option<Partial>,
     /// A warning if a node is behind with rows that the query has read.
     pub(super) store_lag: Option<String>,
-    /// See [`Freshness::delays`].
-    pub(super) rollup_delays: Vec<String>,
+    /// See [`Freshness::late`].
+    pub(super) late: Option<String>,
     /// See [`Freshness::warnings`].
     pub(super) warnings: BTreeSet<String>,
+    pub(super) counted_until: Option<u32>,
     pub(super) provisional_since: Option<u32>,
 }
 
@@ -32,8 +33,7 @@ impl Caveats {
         missing: &MissingShards,
         freshness: Freshness,
     ) -> Self {
-        let rollup_delays = freshness.delays();
-        let Freshness { provisional_since, lag, warnings, seconds, retained, late: _, delays_one_sided: _ } =
+        let Freshness { provisional_since, lag, warnings, seconds, retained, late, counted_until } =
             freshness;
         let partial = stores::partial(view, topology, &missing.names()).or_else(|| {
             let message =
@@ -43,12 +43,19 @@ impl Caveats {
         let lost = fleet.lost_rows(&retained).map(|reason| format!("partial result: {reason}"));
         let partial = with_reason(partial, lost);
         let store_lag = seconds.and_then(|read| backlog::delayed(view, &read, clock::seconds().into()));
-        Self { partial: with_reason(partial, lag), store_lag, rollup_delays, warnings, provisional_since }
+        Self {
+            partial: with_reason(partial, lag),
+            store_lag,
+            late,
+            warnings,
+            counted_until,
+            provisional_since,
+        }
     }
 
     /// A note for each kind of rows that are still on their way.
     pub(super) fn delays(&self) -> impl Iterator<Item = String> {
-        self.store_lag.iter().chain(&self.rollup_delays).cloned()
+        self.store_lag.iter().chain(&self.late).cloned()
     }
 
     /// For a response without notes, which can only be marked as partial while storage is behind.

@@ -17,6 +17,7 @@ pub(super) fn checks(status: &Status, now_seconds: u32) -> Vec<Check> {
             Step::Retention => "apply the retention",
             // It has a check of its own.
             Step::Rollup => continue,
+            Step::OpenMinutes => "decide which requests count in the last minute",
             Step::Summaries => "summarize samples for long PromQL queries",
             Step::Space => "check or free the disk space of ClickHouse",
         };

@@ -36,8 +36,8 @@ pub(crate) struct Clients<'a> {
 }
 
 impl Clients<'_> {
-    /// A preflight whose result is 1 if there are such rows.
-    pub(crate) fn preflight(&self) -> String {
+    /// A statement whose result is 1 if there are such rows.
+    pub(crate) fn select_any(&self) -> String {
         format!(
             "SELECT toString(count() > 0) FROM {} WHERE {} AND {} AND {}",
             name(self.table),

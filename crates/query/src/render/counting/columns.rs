@@ -11,7 +11,7 @@ use metaflow_schema::{
 use super::is_from_agent;
 
 /// The `response_duration` of a row of the table `spans`.
-pub(super) const SPAN_DURATION: &str = "intDiv(duration_ns, 1000)";
+const SPAN_DURATION: &str = "intDiv(duration_ns, 1000)";
 
 /// `time`, and the columns whose names occur in rendered SQL. One too many only costs time.
 pub(super) fn mentioned(table: &Table, sql: &str) -> Vec<&'static Column> {

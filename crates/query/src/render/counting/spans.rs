@@ -57,15 +57,15 @@ pub(super) struct SpanRows<'a> {
 }
 
 impl Spans {
-    /// A preflight for [`Self::parse`], about the spans that pass a filter in the minutes of a range.
-    pub(crate) fn preflight(table: &Table, range: &Seconds, filter: &str) -> String {
+    /// A statement for [`Self::parse`], about the spans in the minutes of a range.
+    pub(crate) fn select(table: &Table, range: &Seconds) -> String {
         let (host, side, is_marked) = match table.sides.len() {
             1 => ("host_id".to_owned(), "", is_unobserved_call()),
             _ => (comparable_host(), "_1", aliases::is_suspect()),
         };
         format!(
             "SELECT toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') \
-             FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND {filter}",
+             FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN}",
             is_unmatched_server(side),
             name(table),
             within(&minutes(range)),
@@ -107,7 +107,7 @@ impl SpanRows<'_> {
             format!("({SERVICE}) IN (SELECT {SERVICE} {})", self.reported())
         };
         let mut unobserved = format!("NOT {}", self.is_observed_by_service(&servers));
-        // Spans that have arrived since the preflight must not escape a rule that it found unnecessary.
+        // Spans that have arrived since the job's search must not escape a rule that it found unnecessary.
         if compared.is_known() {
             let host = comparable_host();
             unobserved += &format!(" AND ({host} = 0 OR {})", compared.has_host(&[&host], &[TARGET]));
@@ -285,11 +285,6 @@ pub(super) fn comparable_host() -> String {
         "if(observation_point = {CLIENT_SPAN}, host_id_0, if(auto_service_type_1 = {NAMED} AND server_port \
          != 0, host_id_1, 0))"
     )
-}
-
-/// The condition that a row is from a span that no agent on its own host can make redundant.
-pub(crate) fn lacks_agent() -> String {
-    format!("(span_role = {CONSUMER} OR if(observation_point = {CLIENT_SPAN}, host_id_0, host_id_1) = 0)")
 }
 
 /// The condition on the table `spans` that a span may count as an edge by itself.

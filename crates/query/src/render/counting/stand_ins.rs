@@ -1,8 +1,8 @@
 //! Narrows the spans that a statement reads to those that may stand in for an agent's rows.
 //!
 //! Where agents observe the services that send spans, hardly any span counts, and finding that out costs more
-//! than the rest of a statement. A preflight applies the rules of [`super::spans`] once, and describes what
-//! remains. A statement applies them again to only those, so an old result counts nothing twice.
+//! than the rest of a statement. The job applies the rules of [`super::spans`] once, and records what
+//! remains. A statement applies them again to only those, so a late row counts nothing twice.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,8 +17,8 @@ use metaflow_schema::{
 };
 
 use super::{
-    SERVER_COLUMNS, Seconds,
-    columns::{SPAN_DURATION, all_of_call, names},
+    Seconds,
+    columns::{all_of_call, names},
     minutes, name,
     spans::{
         CALL, CLIENT_SPAN, CONSUMER, SpanRows, Spans, TARGET, comparable_host, is_call_of_known_peer,
@@ -26,8 +26,9 @@ use super::{
     },
     within,
 };
-use crate::preflight::RESULT_BYTES_MAX;
 
+/// The text of more stand-ins is cut off, and then stands for all spans.
+pub(super) const LIST_BYTES_MAX: usize = 192 << 10;
 /// A longer list stands for all values. A statement has several copies of each.
 pub(super) const VALUES_MAX: usize = 500;
 /// The columns by which a span is compared with agents' rows, apart from its minute.
@@ -70,53 +71,16 @@ struct Group {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Values(BTreeSet<i64>);
 
-/// The rows that a preflight searches. Each table's rows are labeled on their own, so they must be those
-/// that the statement reads.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum SpanSource {
-    Table(&'static Table),
-    /// What [`super::callers`] reads: the request log, and the calls in the table `spans`.
-    Joined,
-    /// Those, and both tables of metrics.
-    All,
-}
-
-/// Which of the selected spans a search returns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
-    /// Those whose requests no agent has.
-    Unobserved,
-    /// No agent's rows are read for this.
-    All,
-}
-
-/// A search for [`StandIns`].
-#[derive(Clone, Copy)]
-pub(crate) struct Search<'a> {
-    pub(crate) wanted: Wanted,
-    pub(crate) source: SpanSource,
-    /// The table with the agents' rows.
-    pub(crate) metrics: &'static Table,
-    pub(crate) range: &'a Seconds,
-    /// A condition that selects whole servers.
-    pub(crate) servers: &'a str,
-    /// A further condition. Unless the source is one table, it must be on the [`super::REQUEST_COLUMNS`].
-    pub(crate) filter: &'a str,
-    pub(crate) spans: Spans,
-}
-
-impl Search<'_> {
-    /// A preflight for [`StandIns::parse`].
-    pub(crate) fn preflight(&self) -> String {
-        let Self { metrics, range, servers, spans, .. } = *self;
-        let stand_ins = &StandIns::default();
+impl StandIns {
+    /// A statement for [`Self::parse`]. It compares the spans of all tables with the agents' rows in `metrics`.
+    pub(crate) fn select(metrics: &'static Table, range: &Seconds, spans: Spans) -> String {
         let rows = SpanRows {
             table: metrics,
             observations: metrics,
             range,
-            servers,
+            servers: "1",
             spans,
-            stand_ins,
+            stand_ins: &Self::default(),
             has_attribute: None,
         };
         let list = |value: &str, condition: &str| {
@@ -124,15 +88,11 @@ impl Search<'_> {
         };
         let host = comparable_host();
         let has_host = format!("{host} != 0 AND span_role != {CONSUMER}");
-        let is_wanted = match self.wanted {
-            Wanted::Unobserved => rows.may_stand_in(),
-            Wanted::All => "1".to_owned(),
-        };
         format!(
-            "SELECT substring(arrayStringConcat(groupArray(line), ';'), 1, {RESULT_BYTES_MAX}) FROM (\
+            "SELECT substring(arrayStringConcat(groupArray(line), ';'), 1, {LIST_BYTES_MAX}) FROM (\
              SELECT concatWithSeparator(' ', toString(span_role), toString(auto_service_type_1), \
              toString(is_probe), {}, {}, {}, \
-             toString(max({})), toString(max({}))) AS line {} AND {is_wanted} \
+             toString(max({})), toString(max({}))) AS line FROM ({}) WHERE {} \
              GROUP BY span_role, auto_service_type_1, \
              (request_class != 0 AND span_role != {CALL}) AS is_probe)",
             list("auto_service_id_1", "1"),
@@ -140,56 +100,12 @@ impl Search<'_> {
             list(TARGET, &has_host),
             is_unmatched_server("_1"),
             needs_caller(),
-            self.rows(),
+            distinct_spans(range),
+            rows.may_stand_in(),
         )
     }
 
-    /// The clauses `FROM` and `WHERE` that select the spans.
-    fn rows(&self) -> String {
-        let Self { servers, filter, .. } = *self;
-        let selected = format!("{} AND {filter}", within(&minutes(self.range)));
-        let of_table = |table| {
-            format!(
-                "FROM {} WHERE {selected} AND observation_point >= {CLIENT_SPAN} AND {servers}",
-                name(table)
-            )
-        };
-        if let SpanSource::Table(table) = self.source {
-            return of_table(table);
-        }
-        let is_used = |name: &str| {
-            COMPARED_COLUMNS.contains(&name) || SERVER_COLUMNS.contains(&name) && servers.contains(name)
-        };
-        let columns = Vec::from_iter(L7_FLOW_LOG.columns().iter().filter(|it| is_used(&it.name)));
-        // `DISTINCT` lets each shard reduce its own rows.
-        let select = "SELECT DISTINCT toStartOfMinute(time) AS start";
-        let (names, mut tables) = (names(&columns), vec![&L7_FLOW_LOG]);
-        if matches!(self.source, SpanSource::All) {
-            tables.extend([&APPLICATION_MAP_1S, &APPLICATION_MAP_1M]);
-        }
-        let parts =
-            Vec::from_iter(tables.into_iter().map(|it| format!("{select}, {names} {}", of_table(it))));
-        format!(
-            "FROM (SELECT start AS time, {names} FROM ({} UNION ALL WITH \
-             {SPAN_DURATION} AS response_duration, '' AS x_request_id_0, '' AS x_request_id_1 \
-             {select}, {} FROM {} WHERE {selected} AND {})) WHERE {servers}",
-            parts.join(" UNION ALL "),
-            all_of_call(&columns),
-            name(&SPANS),
-            is_call_of_known_peer(),
-        )
-    }
-}
-
-impl StandIns {
-    /// A preflight for the Unix second of the first stored request or span. It reads only metadata.
-    pub(crate) fn first_second() -> String {
-        let firsts = [&L7_FLOW_LOG, &SPANS]
-            .map(|it| format!("SELECT toUInt32(min(time)) AS first FROM {} HAVING count() > 0", name(it)));
-        format!("SELECT toString(min(first)) FROM ({})", firsts.join(" UNION ALL "))
-    }
-
-    /// A preflight for the hour before which a table has rows but may lack single spans, or else 0. Any shard
+    /// A statement for the hour before which a table has rows but may lack single spans, or else 0. Any shard
     /// may have dropped them to free disk space. A shorter retention in the past, or an operator, leaves no
     /// such record, and only shows in where `spans` and the request log start.
     pub(crate) fn dropped_until(metrics: &Table) -> String {
@@ -239,40 +155,19 @@ impl StandIns {
             ))
         };
         let groups: Option<_> = result.split_terminator(';').map(parse).collect();
-        Self(groups.filter(|_| result.len() < RESULT_BYTES_MAX))
+        Self(groups.filter(|_| result.len() < LIST_BYTES_MAX))
     }
 
-    pub(crate) fn union(self, other: Self) -> Self {
-        let (Some(mut groups), Some(others)) = (self.0, other.0) else { return Self::default() };
+    pub(crate) fn merge(&mut self, other: &Self) {
+        let (Some(groups), Some(others)) = (&mut self.0, &other.0) else { return self.0 = None };
         for (key, other) in others {
-            let group = groups.entry(key).or_default();
-            group.services.0.extend(other.services.0);
-            group.hosts.0.extend(other.hosts.0);
-            group.targets.0.extend(other.targets.0);
+            let group = groups.entry(*key).or_default();
+            group.services.0.extend(&other.services.0);
+            group.hosts.0.extend(&other.hosts.0);
+            group.targets.0.extend(&other.targets.0);
             group.has_unmatched_server |= other.has_unmatched_server;
             group.needs_callers |= other.needs_callers;
         }
-        Self(Some(groups))
-    }
-
-    /// Describes at least the spans that are among both.
-    pub(crate) fn intersection(self, other: Self) -> Self {
-        let (groups, mut others) = match (self.0, other.0) {
-            (Some(groups), Some(others)) => (groups, others),
-            (groups, others) => return Self(groups.or(others)),
-        };
-        let common = |(key, group): (Key, Group)| {
-            let other = others.remove(&key)?;
-            let group = Group {
-                services: group.services.intersection(other.services),
-                hosts: group.hosts.intersection(other.hosts),
-                targets: group.targets.intersection(other.targets),
-                has_unmatched_server: group.has_unmatched_server && other.has_unmatched_server,
-                needs_callers: group.needs_callers && other.needs_callers,
-            };
-            (!group.services.0.is_empty()).then_some((key, group))
-        };
-        Self(Some(groups.into_iter().filter_map(common).collect()))
     }
 
     /// Calls count only for edges.
@@ -298,8 +193,8 @@ impl StandIns {
         !self.any(|_, _| true)
     }
 
-    /// Whether edges must read them from [`SpanSource::Joined`].
-    pub fn need_join(&self) -> bool {
+    /// Whether edges must read them from the request log and the table `spans`.
+    pub(crate) fn need_join(&self) -> bool {
         self.has_calls() || self.needs_callers()
     }
 
@@ -374,10 +269,11 @@ impl StandIns {
     }
 }
 
-/// What [`StandIns::parse`] reads, if they are known.
+/// What [`StandIns::parse`] reads.
 impl fmt::Display for StandIns {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().flatten().try_for_each(|(&Key { role, kind, is_probe }, group)| {
+        let Some(groups) = &self.0 else { return out.write_str("?") };
+        groups.iter().try_for_each(|(&Key { role, kind, is_probe }, group)| {
             let [services, hosts, targets] =
                 [&group.services, &group.hosts, &group.targets].map(Values::list);
             let [probe, unmatched, callers] =
@@ -396,14 +292,6 @@ impl Values {
         Vec::from_iter(self.0.iter().map(i64::to_string)).join(",")
     }
 
-    fn intersection(self, other: Self) -> Self {
-        match [&self, &other].map(|it| it.0.len() > VALUES_MAX) {
-            [true, _] => other,
-            [_, true] => self,
-            _ => Self(&self.0 & &other.0),
-        }
-    }
-
     fn contains(&self, subject: &str) -> String {
         match self.0.len() {
             0 => "0".to_owned(),
@@ -413,4 +301,27 @@ impl Values {
             _ => "1".to_owned(),
         }
     }
+}
+
+/// A query for the [`COMPARED_COLUMNS`] of the spans in each minute of a range. Each table's rows are labeled
+/// on their own, so it reads all that a statement may.
+fn distinct_spans(range: &Seconds) -> String {
+    let is_compared = |name: &str| COMPARED_COLUMNS.contains(&name);
+    let columns = Vec::from_iter(L7_FLOW_LOG.columns().iter().filter(|column| is_compared(&column.name)));
+    let (names, selected) = (names(&columns), within(&minutes(range)));
+    // `DISTINCT` lets each shard reduce its own rows.
+    let select = "SELECT DISTINCT toStartOfMinute(time) AS start";
+    let parts = [&L7_FLOW_LOG, &APPLICATION_MAP_1S, &APPLICATION_MAP_1M].map(|table| {
+        format!(
+            "{select}, {names} FROM {} WHERE {selected} AND observation_point >= {CLIENT_SPAN}",
+            name(table)
+        )
+    });
+    format!(
+        "SELECT start AS time, {names} FROM ({} UNION ALL {select}, {} FROM {} WHERE {selected} AND {})",
+        parts.join(" UNION ALL "),
+        all_of_call(&columns),
+        name(&SPANS),
+        is_call_of_known_peer(),
+    )
 }

@@ -44,8 +44,6 @@ pub(crate) struct Blocking {
     settings: Option<watch::Receiver<Settings>>,
     runtime: Handle,
     canceled: CancellationToken,
-    /// Decided once, so that all selectors of a query cover the same time.
-    prefers_whole_minutes: bool,
     /// Why the querier interrupted the evaluation.
     error: Cell<Option<querier::Error>>,
 }
@@ -68,8 +66,8 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
         evaluate(&services, querier, requested, work).await
     };
     match api::with_caveats(&services, refused, run).await {
-        Ok((mut reply, Caveats { partial, store_lag, rollup_delays, warnings, provisional_since: _ })) => {
-            reply.notes.infos.extend(rollup_delays);
+        Ok((mut reply, Caveats { partial, store_lag, late, warnings, .. })) => {
+            reply.notes.infos.extend(late);
             reply.notes.warnings.extend(store_lag.into_iter().chain(warnings));
             reply.notes.warnings.extend(partial.map(|partial| partial.message));
             json(StatusCode::OK, reply.into_body())
@@ -126,8 +124,7 @@ pub(crate) async fn evaluate<T: Send + 'static>(
         let thread = spawn_blocking(move || {
             // Held here, because the thread outlives a canceled request until it notices.
             let _permit = permit;
-            let (prefers_whole_minutes, error) = (querier.prefers_whole_minutes(), Cell::new(None));
-            let backend = Blocking { querier, settings, runtime, canceled, prefers_whole_minutes, error };
+            let backend = Blocking { querier, settings, runtime, canceled, error: Cell::new(None) };
             let result = Regex::with_budget(Regex::QUERY_BUDGET_BYTES, || serve(&backend));
             let result = result.ok_or(Failure::UnknownEndpoint)?;
             result.map_err(|error| backend.error.take().map_or(Failure::Language(error), Failure::Querier))
@@ -226,10 +223,6 @@ impl Backend for Blocking {
 
     fn retention(&self) -> metaflow_schema::retention::Retention {
         self.querier.retention()
-    }
-
-    fn prefers_whole_minutes(&self) -> bool {
-        self.prefers_whole_minutes
     }
 
     fn is_recorded(&self, metric: &str) -> bool {

@@ -37,6 +37,7 @@ pub(super) fn sql(body: &mut Value) {
         ("units", units),
         ("values", result["values"].take()),
         ("notes", body["DESCRIPTION"].take()),
+        ("counted_until", body["counted_until"].take()),
         ("provisional_since", body["provisional_since"].take()),
     ];
     *body = present(fields);

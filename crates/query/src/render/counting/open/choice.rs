@@ -1,21 +1,22 @@
 //! Chooses the sides of the open minutes from a list of their links.
 //!
-//! ClickHouse takes twice as long to plan this rule as to list the links, so the querier applies it.
-//! Only statements without a preflight have it in SQL. The tests of open minutes compare the two.
+//! A link that appears after the choice may have the same requests as another in its pool, as under NAT. So
+//! the shared pool's side is recorded for its whole server, and other links as exceptions to that.
 
 use std::collections::BTreeMap;
 
 use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
 
-use super::{PREFERENCES, Side};
-use crate::{preflight::RESULT_BYTES_MAX, render::counting::link_number};
+use super::Side;
+use crate::render::counting::link_number;
 
 const BOTH_SIDES: u8 = Side::Client as u8 | Side::Server as u8;
 
-/// A row of [`super::OpenMinutes::evidence`]. A link may have several.
-struct Row {
+/// What the rows or the last closed minute show of a link, which may have several of these.
+pub struct Link {
     server: u64,
     client: u32,
+    /// The sum of the preferred sides that it serves.
     purposes: u8,
     seen: Seen,
 }
@@ -30,41 +31,35 @@ struct Seen {
     continued: u8,
 }
 
-/// Keys with the side that counts for them.
-type Exceptions = Vec<(u64, u8)>;
-
-/// Turns the result of [`super::OpenMinutes::preflight`] into what [`super::OpenSides::parse`] reads.
-/// `None` if either is too long.
-pub(crate) fn choose(listed: &str) -> Option<String> {
-    let tuples = listed.strip_prefix('[')?.strip_suffix(']')?.split_terminator(')');
-    let mut rows: Vec<Row> = tuples.map(Row::parse).collect::<Option<_>>()?;
-    // Sorting also lets identical queries stay identical.
-    rows.sort_unstable_by_key(|row| (row.server, row.client));
-    let mut lists = vec![];
-    for all in PREFERENCES.into_iter().flat_map(|preferred| exceptions(&rows, preferred)) {
-        let (keys, sides): (Vec<_>, Vec<_>) =
-            all.into_iter().map(|(key, side)| (key.to_string(), side.to_string())).unzip();
-        lists.extend([keys.join(","), sides.join(",")]);
-    }
-    Some(lists.join(" ")).filter(|result| result.len() < RESULT_BYTES_MAX)
+/// The keys of `OPEN_MINUTES` for edges and for services.
+pub fn choose(mut links: Vec<Link>) -> [Vec<u64>; 2] {
+    links.sort_unstable_by_key(|link| (link.server, link.client));
+    [Side::Client, Side::Server].map(|preferred| keys(&links, preferred as u8))
 }
 
-/// The servers on which the preferred side does not count, and the links that differ from their server.
-fn exceptions(rows: &[Row], preferred: Side) -> [Exceptions; 2] {
-    let (mut servers, mut links, preferred) = (vec![], vec![], preferred as u8);
-    let rows = Vec::from_iter(rows.iter().filter(|row| row.purposes & preferred != 0));
-    for rows in rows.chunk_by(|one, other| one.server == other.server) {
-        let (server, pools) = (rows[0].server, pools(rows));
+/// Two keys for each server on which the preferred side does not count, and for each link that differs from
+/// its server: that of the side which loses, and the winner's.
+fn keys(links: &[Link], preferred: u8) -> Vec<u64> {
+    let mut keys = vec![];
+    let mut swap = |key: u64, loser: u8, winner: u8| {
+        if winner != loser {
+            keys.extend([loser, winner].map(|side| key.wrapping_add(side.into())));
+        }
+    };
+    let links = Vec::from_iter(links.iter().filter(|link| link.purposes & preferred != 0));
+    for links in links.chunk_by(|one, other| one.server == other.server) {
+        let (server, pools) = (links[0].server, pools(links));
         let usual = pools.get(&ANY_CLIENT_KEY).map_or(preferred, |shared| shared.winner(preferred));
-        servers.extend((usual != preferred).then_some((server, usual)));
-        let winners = pools.iter().map(|(pool, seen)| (link_number(server, *pool), seen.winner(preferred)));
-        links.extend(winners.filter(|(_, side)| *side != usual));
+        swap(!server, preferred, usual);
+        for (client, seen) in pools {
+            swap(link_number(server, client), usual, seen.winner(preferred));
+        }
     }
-    [servers, links]
+    keys
 }
 
 /// The pools of one server, by their client. The links that do not stand alone share one.
-fn pools(rows: &[&Row]) -> BTreeMap<u32, Seen> {
+fn pools(rows: &[&Link]) -> BTreeMap<u32, Seen> {
     let is_merged = rows.iter().any(|row| row.client == ANY_CLIENT_KEY);
     let mut pools = BTreeMap::<u32, Seen>::new();
     for rows in rows.chunk_by(|one, other| one.client == other.client) {
@@ -76,18 +71,15 @@ fn pools(rows: &[&Row]) -> BTreeMap<u32, Seen> {
     pools
 }
 
-impl Row {
-    /// Parses a tuple up to its closing parenthesis.
-    fn parse(text: &str) -> Option<Self> {
-        let [server, client, purposes, sides, relayed, continued] =
-            Vec::from_iter(text.split_once('(')?.1.split(',')).try_into().ok()?;
-        let seen = Seen {
-            sides: sides.parse().ok()?,
-            is_relayed: relayed != "0",
-            continued: continued.parse().ok()?,
-        };
-        let (server, client) = (server.parse().ok()?, client.parse().ok()?);
-        Some(Self { server, client, purposes: purposes.parse().ok()?, seen })
+impl Link {
+    /// The length of a row of [`crate::rollup::select_open_links`].
+    pub const BYTES: usize = 16;
+
+    pub fn decode(row: &[u8; Self::BYTES]) -> Self {
+        let [.., purposes, sides, relayed, continued] = *row;
+        let numbers = u128::from_le_bytes(*row);
+        let seen = Seen { sides, is_relayed: relayed != 0, continued };
+        Self { server: numbers as u64, client: (numbers >> 64) as u32, purposes, seen }
     }
 }
 
@@ -115,17 +107,33 @@ impl Seen {
 mod tests {
     use super::*;
 
-    /// A list of so many servers, each with one link that has these sides.
-    fn listed(servers: usize, sides: u8) -> String {
-        let rows = (0..servers).map(|at| format!("({},5,3,{sides},0,0)", u64::MAX - at as u64));
-        format!("[{}]", Vec::from_iter(rows).join(","))
+    const SERVER: u64 = 1 << 32;
+
+    /// Each link has a client, its sides and the side that continues. Checks the side that counts for the
+    /// services of the clients 5, 6 and 7.
+    fn check(links: &[(u32, u8, u8)], expected: [u8; 3]) {
+        let link = |&(client, sides, continued): &(u32, u8, u8)| Link {
+            server: SERVER,
+            client,
+            purposes: BOTH_SIDES,
+            seen: Seen { sides, is_relayed: false, continued },
+        };
+        let [_, keys] = choose(links.iter().map(link).collect());
+        for (client, winner) in (5..).zip(expected) {
+            let has = |key: u64, side: u8| keys.contains(&key.wrapping_add(side.into()));
+            let counts =
+                |side: &u8| (*side == 2) ^ has(!SERVER, *side) ^ has(link_number(SERVER, client), *side);
+            assert_eq!(Vec::from_iter((1..=3).filter(counts)), [winner], "client {client} of {links:?}");
+        }
     }
 
     #[test]
-    fn a_list_that_was_not_sent_or_has_too_many_exceptions_is_not_used() {
-        assert_eq!(choose(&listed(9_000, BOTH_SIDES)).as_deref(), Some("       "));
-        assert_eq!(choose(""), None);
-        assert!(choose(&listed(8_000, Side::Client as u8)).is_some());
-        assert_eq!(choose(&listed(9_000, Side::Client as u8)), None);
+    fn exactly_one_side_counts_even_for_a_client_that_appears_later() {
+        check(&[(5, 3, 0)], [2, 2, 2]);
+        check(&[(5, 1, 0)], [1, 1, 1]);
+        check(&[(5, 1, 0), (6, 3, 0)], [1, 2, 1]);
+        // Under NAT, the sides know one client by two addresses.
+        check(&[(5, 1, 0), (6, 2, 0)], [2, 2, 2]);
+        check(&[(5, 4, 0), (6, 3, 0), (6, 0, 1)], [3, 1, 3]);
     }
 }

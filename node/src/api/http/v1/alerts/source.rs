@@ -18,7 +18,7 @@ use metaflow_quota::Principal;
 use metaflow_schema::native_histogram::NativeHistogram;
 use serde_json::Value;
 
-use crate::alerts::{self, Caveats, Reader, Source};
+use crate::alerts::{self, Caveats, Source};
 use crate::api::http::Services;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::receivers::Sender;
@@ -31,11 +31,11 @@ const WRITTEN_MAX: usize = 10_000;
 impl Source for Services {
     async fn read<T: Send + 'static>(
         &self,
-        Reader { principal, started }: Reader,
+        principal: Principal,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Caveats), String> {
         let missing = MissingShards::default();
-        let querier = self.querier.require()?.for_rule(principal).arrived_at(started).recording(&missing);
+        let querier = self.querier.require()?.for_rule(principal).recording(&missing);
         let work = move |backend: &Blocking| Some(work(backend));
         let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
@@ -61,10 +61,14 @@ impl Source for Services {
         result
     }
 
-    async fn sql(&self, reader: Reader, query: &str, time: u32) -> Result<(Vec<Series>, Caveats), String> {
-        let Reader { principal, started } = reader;
+    async fn sql(
+        &self,
+        principal: Principal,
+        query: &str,
+        time: u32,
+    ) -> Result<(Vec<Series>, Caveats), String> {
         let missing = MissingShards::default();
-        let querier = self.querier.require()?.for_rule(principal).arrived_at(started).recording(&missing);
+        let querier = self.querier.require()?.for_rule(principal).recording(&missing);
         let request = Request { database: None, now_seconds: time, timezone: None, is_distributed: false };
         let (query, limit) = without_default_limit(query, &request);
         let mut rows = querier.query::<Vec<Value>>(&query, &request).await.map_err(|it| it.to_string())?;
