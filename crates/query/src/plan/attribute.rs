@@ -11,7 +11,7 @@ use metaflow_schema::{
 use super::tag::{self, Sides};
 use crate::{
     Error, Position,
-    render::{Sql, attribute_text, has_attributes, id_rows},
+    render::{Sql, attribute_text, has_attributes, search},
 };
 
 /// A class of attributes that queries can reference without naming the owning tag.
@@ -239,8 +239,7 @@ impl Owner {
     /// A condition that the resource has the attribute. Too many do for the caller to look them up.
     pub(crate) fn has(&self, attribute: &str, since: Option<UsedSince>) -> Sql {
         let (subject, is_set) = (self.subject(), attribute_text(attribute).not_equals(Sql::text("")));
-        let ids = id_rows(matches!(subject, Sql::Tuple(_)), &self.with_attributes(&is_set, since));
-        Sql::InDictionary { subject: Box::new(subject), ids }
+        search(subject, &self.with_attributes(&is_set, since))
     }
 
     /// A condition that a dictionary row is that of a candidate whose attributes satisfy a condition.

@@ -81,8 +81,6 @@ fn compile(parsed: Parsed, request: &Request<'_>, clock: &Clock) -> Result<(Stat
             let (query, rows) = context.statement(&query, &composer, &series_limits)?;
             let are_numbers: Vec<bool> = query.columns().iter().map(is_unix_time).collect();
             let (mut statement, first_alias) = composer.aliased_statement(query, rows)?;
-            // The caller passes the result on unread.
-            statement.encoded = None;
             for (column, _) in
                 statement.columns.iter_mut().zip(are_numbers).filter(|(_, is_number)| *is_number)
             {

@@ -4,7 +4,7 @@
 //! counts nothing twice. It is the side with which the last closed minute ended, or else the only one that
 //! has rows. The job lists the links and makes that [`choice`], and statements follow it.
 
-pub(crate) mod choice;
+pub mod choice;
 
 use metaflow_schema::tables::rollup::OPEN_MINUTES;
 
