@@ -343,7 +343,7 @@ impl<S: QueryBackend> Querier<S> {
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
         let request = Request { is_distributed: self.source.is_distributed(), ..request_at(now_seconds) };
-        let needs = self.needs(&selection.table, now_seconds);
+        let needs = self.needs(&selection.table.text, now_seconds);
         self.plan_and_run(&needs, move |store| selection.compile_with(&request, store), |it| self.run(it))
             .await
     }

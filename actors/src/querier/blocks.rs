@@ -27,8 +27,9 @@ impl<S: QueryBackend> Querier<S> {
         match read {
             Read::Statement(statement) => self.open_blocks(*statement).await,
             Read::Selection(selection) => {
+                let needs = self.needs(&selection.table.text, now_seconds);
                 let compile = move |store| selection.compile_with(&request, store);
-                self.plan_and_run(compile, |statement| self.open_blocks(statement)).await
+                self.plan_and_run(&needs, compile, |statement| self.open_blocks(statement)).await
             }
         }
     }

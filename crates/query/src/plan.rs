@@ -203,10 +203,8 @@ fn plan(
     if plan.table.is_rollup() && plan.registry.parts.is_empty() {
         const REASON: &str = "hourly rows only have totals by service, edge, endpoint and instance";
         if source.table.is_some() {
-            let hint = format!(
-                "start the range within the retention of minutes, or in SQL use {}.1m",
-                source.family.name
-            );
+            let name = source.family.name;
+            let hint = format!("start the range within the retention of minutes, or in SQL use {name}.1m");
             return Err(Error::at(selection.table.position, REASON).hint(hint));
         }
         (plan, budget, notes) = plan_table(source.written_table(range, width, clock))?;

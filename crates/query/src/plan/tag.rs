@@ -161,19 +161,6 @@ fn typed_name(kind: &Sql, address: Sql, name: Sql) -> Sql {
     )
 }
 
-/// Whether an expression displays a tag such as `auto_service`. Its last argument is then the resource's
-/// name.
-pub(super) fn is_typed_name(sql: &Sql) -> bool {
-    let Sql::Call("multiIf", arguments) = sql else { return false };
-    let [Sql::Infix(_, is_address), Sql::Call(_, text), _, _, name] = arguments.as_slice() else {
-        return false;
-    };
-    let ([kind, _], [.., Sql::Call(_, address)]) = (is_address.as_slice(), text.as_slice()) else {
-        return false;
-    };
-    address.first().is_some_and(|address| *sql == typed_name(kind, address.clone(), name.clone()))
-}
-
 /// Whether the tag needs a name lookup, which runs per group rather than per row.
 pub(crate) fn is_looked_up(value: &TagValue) -> bool {
     matches!(value, TagValue::Name { .. } | TagValue::TypedName { .. })

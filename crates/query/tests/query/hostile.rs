@@ -112,7 +112,6 @@ const FRAGMENTS: &[&str] = &[
 
 fn compiled(text: &str) -> Option<String> {
     match compile(text, &REQUEST) {
-        Ok(Compiled::Select(Statement { sql, encoded: Some(it), .. })) => Some(format!("{sql} {}", it.sql)),
         Ok(Compiled::Select(Statement { sql, .. })) => Some(sql),
         Ok(Compiled::Catalog { .. }) | Err(_) => None,
     }

@@ -67,6 +67,8 @@ const LINES = 200;
 /** The latest seconds are not stored yet. In long ranges, the open minute would cost more than the rest. */
 const DELAY_SECONDS = 8;
 const ROLLUP_DELAY_SECONDS = 20;
+/** Counted figures end at a multiple of this. */
+const WINDOW_SECONDS = 10;
 /** Stands for an unset tag. */
 export const UNNAMED = "(none)";
 
@@ -246,7 +248,8 @@ function tableOfSeries(request: Request, series: TimeSeries[]): Table {
 /** The range that SQL reads. Buckets are whole, because a rate over a partial one would be too low. */
 export function sqlRange({ range, now }: Context, step = 1): Range {
   const isLong = range.to - range.from >= 86_400;
-  const settled = isLong ? Math.floor((now - ROLLUP_DELAY_SECONDS) / 60) * 60 : now - DELAY_SECONDS;
+  const [delay, window] = isLong ? [ROLLUP_DELAY_SECONDS, 60] : [DELAY_SECONDS, WINDOW_SECONDS];
+  const settled = Math.floor((now - delay) / window) * window;
   const end = Math.floor(Math.min(range.to, settled) / step) * step;
   // As on other pages. The rest of the first minute would take as many raw rows as the open one.
   const unit = Math.max(step, startUnit(range.to - range.from) === 1 ? 1 : 60);

@@ -85,7 +85,7 @@ test("a wide bucket's rate leaves out the time before the agents started", () =>
   const rows = [0, 0, 600].map((requests, at) => ({
     t: 7_200 * at,
     requests,
-    observed: requests ? 1_600 : null,
+    observed: requests ? 300 : null,
   }));
   const cut = withRatesByTime({ columns: [], rows, notes: [] }, { from: 0, to: 20_300 });
   expect(cut.rows.map((row) => row.rate)).toEqual([0, 0, 2]);

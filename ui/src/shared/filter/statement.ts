@@ -260,8 +260,8 @@ export function withRates(answer: QueryResult, range: Range, of = "requests"): Q
 
 /**
  * Adds `rate` to rows bucketed by `t`. The first and last buckets overlap the range only partly: they are
- * prorated, or dropped if the overlap is small or uncertain and other buckets have requests. On a new system,
- * only the last `observed` seconds of a bucket have data.
+ * prorated, or dropped if the overlap is small or uncertain and other buckets have requests. A wide bucket
+ * states the seconds that it has `observed`, which on a new system start with the first data.
  */
 export function withRatesByTime(answer: QueryResult, range: Range): QueryResult {
   const [from, to, until] = [range.from, endOf(range), range.until ?? range.to];
@@ -273,9 +273,8 @@ export function withRatesByTime(answer: QueryResult, range: Range): QueryResult 
     covered(Number(t)) >= width / 2 && uncertain(Number(t)) <= UNCERTAIN_SHARE_MAX * covered(Number(t));
   const hasRequests = answer.rows.some((row) => isMostlyCovered(row) && Number(row.requests) > 0);
   const divisor = ({ t, observed }: Row) => {
-    const [start, unobserved] = [Number(t), observed ? Math.max(width - Number(observed), 0) : 0];
-    const rest = Math.min(start + width, to) - (start + unobserved);
-    return Math.min(covered(start), Math.max(rest, RATE_SECONDS_MIN));
+    const seconds = covered(Number(t));
+    return observed ? Math.max(Number(observed), Math.min(seconds, RATE_SECONDS_MIN)) : seconds;
   };
   const rows = answer.rows
     .filter((row) => isMostlyCovered(row) || (!hasRequests && covered(Number(row.t)) >= RATE_SECONDS_MIN))

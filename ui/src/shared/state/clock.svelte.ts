@@ -12,8 +12,8 @@ const REST_MS_MAX = 60_000;
 /** Faster loads have their rest between two refreshes anyway, and a live tail's would never end. */
 const SLOW_MS = 2_500;
 
-/** Rows reach the store this much later than their requests end: nodes buffer them for up to 5 s. */
-const DELAY_SECONDS = 8;
+/** Counted figures end with the newest 10-second window that is stored, which was this long ago. */
+const DELAY_SECONDS = { least: 7, most: 17 };
 
 class Clock {
   /** Incremented on each auto-refresh; resources that read it refetch. */
@@ -74,7 +74,8 @@ class Clock {
    */
   settled(time: Time): { from: number; to: number; until: number } {
     const { from, to } = this.range(time);
-    return { from, to: Math.min(to, this.now() - DELAY_SECONDS), until: Math.min(to, this.now()) };
+    const before = (seconds: number) => Math.min(to, this.now() - seconds);
+    return { from, to: before(DELAY_SECONDS.most), until: before(DELAY_SECONDS.least) };
   }
 
   /** Resolves a time range to absolute timestamps. */
