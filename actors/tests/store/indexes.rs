@@ -5,7 +5,7 @@ mod slow;
 
 use metaflow_actors::store::Store;
 use metaflow_query::selection::{Aggregate, field};
-use metaflow_query::{Compiled, Request, Selection, compile, distributed, names::Names, rollup::Progress};
+use metaflow_query::{Compiled, Request, Selection, compile, distributed, names::Names};
 use metaflow_schema::enums::{
     Kind::Process,
     ObservationPoint::{ClientApp, ClientProcess, ServerProcess},
