@@ -78,8 +78,10 @@ async fn a_steady_rate_is_the_same_up_to_now_and_in_the_first_and_the_last_bucke
     insert_steady(&store).await;
     // The last five seconds have not been stored yet.
     let now = NEW_YEAR - 5;
-    for (table, seconds) in [("application", 30), ("application", 130), ("application.1m", 115)] {
-        for (bucket, group) in [("", ""), (", time(time, 60) AS t", "GROUP BY t")] {
+    for (table, seconds, width) in
+        [("application", 30, 15), ("application", 130, 120), ("application.1m", 115, 120)]
+    {
+        for (bucket, group) in [(String::new(), ""), (format!(", time(time, {width}) AS t"), "GROUP BY t")] {
             let query =
                 format!("SELECT Avg(request){bucket} FROM {table} WHERE time >= now() - {seconds} {group}");
             let statement = kit::statement(&store, &query, now).await;

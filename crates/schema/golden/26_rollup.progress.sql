@@ -5,8 +5,7 @@ CREATE TABLE IF NOT EXISTS rollup.`progress`
     `minutes_until` UInt32 COMMENT 'all minutes before this Unix second are computed' CODEC(T64, ZSTD(1)),
     `hours_until` UInt32 COMMENT 'all hours before this Unix second are computed' CODEC(T64, ZSTD(1)),
     `stale_from` UInt32 COMMENT 'start of the first minute that has late rows which are not yet included, or 0' CODEC(T64, ZSTD(1)),
-    `stale_until` UInt32 COMMENT 'end of the last such minute, or 0' CODEC(T64, ZSTD(1)),
-    `is_large` UInt8 COMMENT '1 if a recent minute has so many rows that queries rely on the manifest\'s stand_ins' CODEC(T64, LZ4)
+    `stale_until` UInt32 COMMENT 'end of the last such minute, or 0' CODEC(T64, ZSTD(1))
 )
 ENGINE = ReplacingMergeTree(version)
 ORDER BY (id)

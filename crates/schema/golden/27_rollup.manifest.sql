@@ -7,7 +7,8 @@ CREATE TABLE IF NOT EXISTS rollup.`manifest`
     `digest` UInt64 COMMENT 'for a minute, a hash of its departures; otherwise, the sum of its sources\' generations' CODEC(ZSTD(1)),
     `missing_regions` UInt8 COMMENT 'number of regions that did not respond' CODEC(T64, LZ4),
     `span_kinds` String COMMENT 'for a minute, how its spans must be compared with agents\' rows; empty if they were not examined' CODEC(ZSTD(1)),
-    `stand_ins` String COMMENT 'for a minute, the roles, servers, hosts and ports of the spans that may count' CODEC(ZSTD(1))
+    `stand_ins` String COMMENT 'for a minute, the roles, servers, hosts and ports of the spans that may count' CODEC(ZSTD(1)),
+    `nameable_links` Array(UInt64) COMMENT 'for a minute, the numbers of links whose client and whose server only its own rows name' CODEC(ZSTD(1))
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfInterval(time, INTERVAL 7 DAY)

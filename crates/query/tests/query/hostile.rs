@@ -435,8 +435,8 @@ fn long_lists_and_chains_are_accepted() {
     assert!(compiled(&text).unwrap().contains("'pod-2999'"));
     let chain: Vec<String> = (0..300).map(|number| format!("server_port = {number}")).collect();
     let sql = compiled(&format!("SELECT Count(row) FROM requests WHERE {}", chain.join(" OR "))).unwrap();
-    // Conditions on servers also apply to the subqueries for open links and spans.
-    assert_eq!(sql.matches(" OR (server_port = ").count(), 5 * 299);
+    // Conditions on servers also apply to the subqueries for departures and spans.
+    assert_eq!(sql.matches(" OR (server_port = ").count(), 4 * 299);
 }
 
 /// A sum of `count` terms in balanced brackets, which is shallow however long it is.
