@@ -124,7 +124,11 @@ pub(crate) async fn querier<S: QueryBackend>(store: S) -> (Supervisor, Querier<S
 
 /// Compiles and runs a user query, and returns the sorted rows.
 pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>> {
-    let sql = planned(store, query, NEW_YEAR).await;
+    query_result_at(store, query, NEW_YEAR).await
+}
+
+pub(crate) async fn query_result_at(store: &Store, query: &str, now_seconds: u32) -> Vec<Vec<String>> {
+    let sql = planned(store, query, now_seconds).await;
     let mut rows = store.rows(&sql).await.unwrap_or_else(|error| panic!("{query}: {error}"));
     rows.sort();
     rows

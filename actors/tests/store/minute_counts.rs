@@ -24,8 +24,11 @@ async fn insert(store: &Store, table: &str, columns: &str, values: &str) {
 }
 
 async fn run(store: &Store, query: &str) -> (Vec<Vec<String>>, u64) {
+    let sql = kit::planned(store, query, NEW_YEAR).await;
     let before = kit::rows_read(store).await;
-    (kit::query_result(store, query).await, kit::rows_read(store).await - before)
+    let mut rows = store.rows(&sql).await.unwrap_or_else(|error| panic!("{query}: {error}"));
+    rows.sort();
+    (rows, kit::rows_read(store).await - before)
 }
 
 /// Checks that a query returns what single rows yield, and returns the number of rows that it read.

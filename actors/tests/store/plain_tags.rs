@@ -154,7 +154,7 @@ async fn store_rows(store: &Store, rng: &mut Random) {
     for _ in 0..ROWS {
         let request = rng.below(10) + 1;
         let (mut cells, mut texts) =
-            (vec![NEW_YEAR.to_string(), request.to_string()], vec![request.to_string()]);
+            (vec![(NEW_YEAR - 60).to_string(), request.to_string()], vec![request.to_string()]);
         for _ in ["_0", "_1"] {
             // For each kind, half of the rows have no resource.
             let side: Side = std::array::from_fn(|_| rng.below(2) * (rng.below(RESOURCES) + 1));

@@ -137,9 +137,10 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
             assert!(reads.contains(&format!(".1m by {level}")), "{rolled}: {reads}");
             assert_eq!(reads.contains(".1h by"), has_hours, "{rolled}: {reads}");
             assert!(!compiled(&raw, Some(progress)).reads.join("\n").contains("rollup"), "{raw}");
-            let rows = query_result(&store, &rolled).await;
+            // At this time, the per-second and the per-minute rows end together.
+            let rows = kit::query_result_at(&store, &rolled, NEW_YEAR + 7).await;
             assert!(!rows.is_empty(), "{rolled}");
-            assert_eq!(rows, query_result(&store, &raw).await, "{rolled}");
+            assert_eq!(rows, kit::query_result_at(&store, &raw, NEW_YEAR + 7).await, "{rolled}");
         }
     }
     // Many limits share one merged histogram.
