@@ -21,7 +21,7 @@ async fn top_and_traces_show_ingested_requests() {
     let node = Node::start(directory.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
     // `top` leaves out the latest seconds.
-    let second = now() - 5;
+    let second = now() - 20;
     let cells =
         [("time", vec![second]), ("l7_protocol", vec![20]), ("request", vec![50]), ("timeout", vec![5])];
     let metrics = batch(agent_id, 1, &APPLICATION_MAP_1S, &[], cells);

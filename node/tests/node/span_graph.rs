@@ -102,7 +102,7 @@ async fn observe(agent: &Agent, counter: u32, second: u64, requests: &[(u8, u8)]
 async fn an_agent_replaces_only_the_spans_whose_requests_it_observes() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(dir.path()).await;
-    let (agent, second) = (agent([&node; 2]).await, now() - 12);
+    let (agent, second) = (agent([&node; 2]).await, now() - 22);
     // The agent observes two requests to the process, and one from it to its database.
     let cells = [
         ("time", vec![second * 1_000_000; 3]),

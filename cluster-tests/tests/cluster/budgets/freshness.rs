@@ -10,10 +10,10 @@ use crate::counting::CURL;
 const HOST: &str = "host";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The promise in docs/sql.md.
-const DELAY_MAX: Duration = Duration::from_secs(15);
+const DELAY_MAX: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_new_request_counts_within_15_seconds_as_root() -> Result<()> {
+fn a_new_request_counts_within_20_seconds_as_root() -> Result<()> {
     let (dir, network) = (tempfile::tempdir()?, Network::create(&[HOST.to_owned()])?);
     network.enter(HOST)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {

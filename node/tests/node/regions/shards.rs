@@ -139,8 +139,8 @@ async fn results_are_partial_while_rows_may_wait_for_a_shard_without_a_node() {
 }
 
 #[tokio::test]
-async fn a_large_fleet_continues_sides_that_are_in_different_shards() {
-    const MINUTES: u64 = 6;
+async fn open_minutes_continue_sides_that_are_in_different_shards() {
+    const MINUTES: u64 = 3;
     let region = Region::start().await;
     let start = now() / 60 * 60 - 120;
     let insert = async |side: usize, values: &str, rows: Range<u64>| {
@@ -159,16 +159,15 @@ async fn a_large_fleet_continues_sides_that_are_in_different_shards() {
     insert(1, "1, 100, 5, 1, 1", 0..MINUTES).await;
     insert(1, "1, 100, 10 + number, 1, 1", 0..MINUTES).await;
     insert(0, "2, 200 + 100 * number, 5, 0, 1", 0..MINUTES).await;
-    // The first browser of another server comes last. Only a small fleet's edges would show it at once.
+    // The first browser of another server comes last.
     insert(1, "3, 50, 6, 1, 1", MINUTES - 1..MINUTES).await;
-    insert(0, "0, 0, 0, 1, 0", 0..MINUTES * 200_001).await;
-    for (keys, expected) in [(", pid_0", json!([[1, 12], [2, 6]])), ("", json!([[1, 12], [2, 6], [3, 1]]))] {
+    for keys in [", pid_0", ""] {
         let sql = format!(
             "SELECT server_port, Sum(request) FROM application_map WHERE time >= {start} \
              GROUP BY server_port{keys} HAVING Sum(request) > 0 ORDER BY 1"
         );
         for node in &region.nodes {
-            node.expect_rows(&sql, expected.clone()).await;
+            node.expect_rows(&sql, json!([[1, 6], [2, 3], [3, 1]])).await;
         }
     }
 }

@@ -6306,6 +6306,12 @@ export interface operations {
                         DESCRIPTION: string;
                         /** @description Always `SUCCESS`. */
                         OPT_STATUS: components["schemas"]["OptStatus"];
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which request and flow counts and all rates end, if the query's range ends later.
+                         *     The rows of the last seconds are still on their way.
+                         */
+                        counted_until?: number | null;
                         partial?: components["schemas"]["Partial"] | null;
                         /**
                          * Format: int32
@@ -6357,6 +6363,12 @@ export interface operations {
                         DESCRIPTION: string;
                         /** @description Always `SUCCESS`. */
                         OPT_STATUS: components["schemas"]["OptStatus"];
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which request and flow counts and all rates end, if the query's range ends later.
+                         *     The rows of the last seconds are still on their way.
+                         */
+                        counted_until?: number | null;
                         partial?: components["schemas"]["Partial"] | null;
                         /**
                          * Format: int32
