@@ -46,7 +46,8 @@ impl<S: QueryBackend> Querier<S> {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// A handle whose statements share one timeout. A query may check its patterns, and take several attempts.
+    /// A handle whose statements share one timeout. A query may check its patterns, and take several
+    /// attempts.
     pub(super) fn for_one_query(&self) -> Self {
         Self { deadline: Some(self.deadline()), ..self.clone() }
     }

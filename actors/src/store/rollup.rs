@@ -7,9 +7,9 @@
 //! last: a crash leaves nothing half visible, and a paused node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `periods` compute them, and
-//! `progress` records their watermark. `open` decides provisionally for the minutes after it, and `view` reads
-//! all that for the planner. `superseded` deletes old generations, `turns` leaves a backlog to one node, and
-//! `late` tells queries of rows that the job has yet to see.
+//! `progress` records their watermark. `open` decides provisionally for the minutes after it, and `view`
+//! reads all that for the planner. `superseded` deletes old generations, `turns` leaves a backlog to one
+//! node, and `late` tells queries of rows that the job has yet to see.
 
 mod aliases;
 mod comparison;

@@ -57,7 +57,8 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
     engine.stop().await;
 }
 
-/// Ten requests a second until ten seconds before the new year. Three are pending when the open minute starts.
+/// Ten requests a second until ten seconds before the new year. Three are pending when the open minute
+/// starts.
 async fn insert_steady(store: &Store) {
     for (table, time) in [("1s", "second"), ("1m", "intDiv(second, 60) * 60")] {
         let insert = format!(

@@ -140,8 +140,8 @@ impl Store {
         Ok(())
     }
 
-    /// The job publishes a minute before it leaves it out of the open ones. Reading them in the opposite order
-    /// misses none.
+    /// The job publishes a minute before it leaves it out of the open ones. Reading them in the opposite
+    /// order misses none.
     async fn read_view(&self, periods: &mut BTreeMap<u32, Period>) -> Result<StoreView, Error> {
         let missing = &MissingShards::default();
         let rollups = self.read_progress().await?;

@@ -31,8 +31,6 @@ async fn the_same_spans_count_with_and_without_findings_and_in_rollups() {
             roll_up(&store, closed_until).await;
             for table in ["application_map", "requests"] {
                 let sql = planned(&store, &query(table, true, range), end + 120).await;
-                let is_provisional = table != "requests" && closed_until == end;
-                let expected = if is_provisional && rows[0].relabeled.is_some() { "" } else { expected };
                 assert_eq!(result(&store, &sql).await, expected, "{table} in {range:?} at {closed_until}");
             }
         }

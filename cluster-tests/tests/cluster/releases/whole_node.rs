@@ -37,6 +37,8 @@ async fn check_added_columns(node: &Node) -> Result<()> {
         "SELECT request_type, Sum(request), Sum(failure) FROM application WHERE auto_service = 'cart'";
     for (sql, expected) in [
         (format!("{of_cart} AND {range} GROUP BY 1"), json!([["", 180, 9]])),
+        // Raw rows are counted by the findings of a manifest that lacks some of them.
+        (format!("{of_cart} AND {range} AND server_key >= 0 GROUP BY 1"), json!([["", 180, 9]])),
         (format!("SELECT Sum(weight) FROM spans WHERE {range}"), json!([[120]])),
     ] {
         let answer = Value::from(node.sql("", &sql).await?);

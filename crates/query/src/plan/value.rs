@@ -195,8 +195,8 @@ impl Planner<'_> {
         Some(Sql::Infix("/", vec![bucket, Sql::Integer(1_000_000)]))
     }
 
-    /// The seconds that a group covers: its part of its bucket or of its rows' interval, else the query's time
-    /// range, else the time between its first and last row.
+    /// The seconds that a group covers: its part of its bucket or of its rows' interval, else the query's
+    /// time range, else the time between its first and last row.
     pub(super) fn seconds(&mut self) -> Sql {
         self.needs.has_duration = true;
         if let Some(micros) = self.bucket_micros {

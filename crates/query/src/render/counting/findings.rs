@@ -108,7 +108,8 @@ impl Findings {
     }
 
     /// A statement for the periods that have published minutes: their start, their length, a number that
-    /// changes with each publication, and their last minute. They are days before `hours_from`, and then hours.
+    /// changes with each publication, and their last minute. They are days before `hours_from`, and then
+    /// hours.
     pub fn select_periods(hours_from: u32) -> String {
         format!(
             "WITH {} SELECT start, length, sum(generation), toUInt32(max(time)) FROM {} WHERE width = 60 \

@@ -72,7 +72,8 @@ struct Group {
 struct Values(BTreeSet<i64>);
 
 impl StandIns {
-    /// A statement for [`Self::parse`]. It compares the spans of all tables with the agents' rows in `metrics`.
+    /// A statement for [`Self::parse`]. It compares the spans of all tables with the agents' rows in
+    /// `metrics`.
     pub(crate) fn select(metrics: &'static Table, range: &Seconds, spans: Spans) -> String {
         let rows = SpanRows {
             table: metrics,
