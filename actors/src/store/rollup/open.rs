@@ -4,7 +4,7 @@
 //! writer knows when there are new rows, and leaves them undecided until somebody reads them.
 
 use std::{
-    fmt::Write as _,
+    collections::BTreeMap,
     ops::Range,
     sync::atomic::{AtomicBool, AtomicU32, Ordering},
     time::Duration,
@@ -26,6 +26,8 @@ use super::{
     schedule::{self, Inputs},
 };
 
+/// The source of the row with the findings.
+const FINDINGS: u32 = 0;
 /// By then, the next windows are waiting.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A reader goes on with the earlier decisions after this long.
@@ -42,11 +44,12 @@ pub(super) struct OpenMinutes {
     last: Mutex<Option<Decided>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Decided {
     start: u32,
     inputs: Inputs,
-    findings: Findings,
+    /// The cells that were written for each source, after its version.
+    cells: BTreeMap<u32, String>,
 }
 
 impl OpenMinutes {
@@ -106,19 +109,17 @@ impl Store {
         let ranges = INPUT_TABLES.map(|_| Vec::from([start..u32::MAX; 1]));
         let minutes = schedule::rows_by_minute(store, &ranges, missing).await?;
         let inputs: Inputs = std::array::from_fn(|at| minutes.values().map(|rows| rows[at]).sum());
-        let Some(last_minute) = minutes.keys().next_back() else {
-            return Ok(Decided { start: 0, inputs, findings: Findings::default() });
-        };
+        let Some(last_minute) = minutes.keys().next_back() else { return Ok(Decided::default()) };
         let range = start..last_minute.saturating_add(MINUTE);
-        let known = match known.filter(|known| known.start == start) {
-            Some(known) if known.inputs == inputs => return Ok(known),
-            known => known,
-        };
-        let mut lines = String::new();
+        let known = known.filter(|known| known.start == start).unwrap_or_default();
+        if known.inputs == inputs {
+            return Ok(known);
+        }
+        let mut cells = BTreeMap::new();
         for table in COUNTED_TABLES {
-            if inputs[index(table)] != known.as_ref().map_or(0, |known| known.inputs[index(table)]) {
+            if inputs[index(table)] != known.inputs[index(table)] {
                 let [edges, services] = choose_sides(store, table, &range, missing).await?;
-                writeln!(lines, "{}\t{version}\t{edges:?}\t{services:?}\t\t\t[]", table.number).ok();
+                cells.insert(table.number, format!("{edges:?}\t{services:?}\t\t\t[]"));
             }
         }
         let mut findings = Findings::default();
@@ -127,13 +128,19 @@ impl Store {
             let metrics = if has_seconds { rollup.raw_seconds } else { rollup.raw_minutes };
             findings.merge(&findings::find(store, metrics, &range, missing).await?);
         }
-        let lines = &format!("{lines}0\t{version}\t[]\t[]\t{findings}\n");
-        let insert = |server: Self| async move { server.insert_lines(&OPEN_MINUTES, lines.clone()).await };
-        self.mirrored(Part::Rollups.into(), insert).await?;
-        if known.is_none_or(|known| known.findings != findings) {
+        cells.insert(FINDINGS, format!("[]\t[]\t{findings}"));
+        cells.retain(|source, new| known.cells.get(source) != Some(new));
+        if !cells.is_empty() {
+            let lines = cells.iter().map(|(source, new)| format!("{source}\t{version}\t{new}\n"));
+            let lines = &Vec::from_iter(lines);
+            let insert =
+                |server: Self| async move { server.insert_lines(&OPEN_MINUTES, lines.concat()).await };
+            self.mirrored(Part::Rollups.into(), insert).await?;
+        }
+        if cells.contains_key(&FINDINGS) {
             self.outdate_view();
         }
-        Ok(Decided { start, inputs, findings })
+        Ok(Decided { start, inputs, cells: known.cells.into_iter().chain(cells).collect() })
     }
 }
 

@@ -31,6 +31,8 @@ use super::{Error, HOUR, MissingShards, Store, number, row};
 
 /// Enough to find out that a region is unreachable.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+/// A busy store may take longer than a reader waits.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DAY: u32 = 24 * HOUR;
 /// The periods whose findings one statement reads.
@@ -106,9 +108,9 @@ impl Store {
                 }
                 known = marks;
             }
-            // A long history may take longer than a reader waits.
-            if let Err(error) = self.update_view().await {
-                tracing::debug!(%error, "failed to read the state of the rollups");
+            let result = timeout(UPDATE_TIMEOUT, self.update_view()).await;
+            if !matches!(result, Ok(Ok(()))) {
+                tracing::debug!(?result, "failed to read the state of the rollups");
             }
             sleep(CHECK_INTERVAL).await;
         }

@@ -130,7 +130,7 @@ async fn the_open_minutes_continue_the_sides_of_the_last_closed_one() {
 }
 
 #[tokio::test]
-async fn decisions_are_written_only_for_new_rows() {
+async fn decisions_are_written_only_when_they_change() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let version = async || {
@@ -140,6 +140,7 @@ async fn decisions_are_written_only_for_new_rows() {
     assert_eq!(version().await, "0");
     insert(&store, &[(1, vec![observed(Client, 10, 1)])]).await;
     let first = version().await;
+    insert(&store, &[(1, vec![observed(Client, 11, 1)])]).await;
     assert_eq!(version().await, first);
     insert(&store, &[(2, vec![observed(Client, 10, 1)])]).await;
     assert_ne!(version().await, first);
