@@ -175,6 +175,8 @@ impl SharedSpool {
 pub struct State {
     pub connected: AtomicBool,
     pub connections: AtomicU64,
+    /// When the latest connection began.
+    pub connected_at: watch::Sender<Option<Instant>>,
     pub config_version: AtomicU64,
     /// Addresses of the most recently tried nodes. Traffic with them is the agent's own.
     pub nodes: watch::Sender<Vec<SocketAddr>>,

@@ -3,9 +3,10 @@
 use std::{
     net::IpAddr,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::{Duration, Instant},
 };
 
 use metaflow_intake::{Arrival, Converted, Intake, Output, Policy, Request, SenderProcess};
@@ -15,7 +16,10 @@ use metaflow_quota::Principal;
 
 use super::timestamps::{self, SenderClock};
 use crate::clock;
-use crate::delivery::{sender::SharedSpool, spool::generation_at};
+use crate::delivery::{
+    sender::{SharedSpool, State},
+    spool::generation_at,
+};
 use crate::host::inventory::Identity;
 use crate::metrics::{Metrics, ReceiverCounter, reason};
 use crate::remote_config::ConfigWatch;
@@ -24,6 +28,8 @@ use crate::remote_config::ConfigWatch;
 const FUTURE_SECONDS_MAX: u64 = 600;
 /// Minimum time between warnings about rejected items.
 const WARNING_INTERVAL_US: u64 = 60_000_000;
+/// By then, a new connection's node has the inventory that series are tagged with.
+const INVENTORY_DELAY: Duration = Duration::from_secs(3);
 
 /// All methods that store block the calling thread.
 pub(crate) struct Sink {
@@ -32,6 +38,9 @@ pub(crate) struct Sink {
     spool: SharedSpool,
     settings: ConfigWatch,
     warned_at: AtomicU64,
+    sender: Arc<State>,
+    /// The start of the connection for which the series were last made due.
+    described_for: Mutex<Option<Instant>>,
 }
 
 /// Where telemetry came from.
@@ -50,7 +59,12 @@ pub(super) struct Provenance<'a> {
 }
 
 impl Sink {
-    pub(crate) fn new(spool: SharedSpool, settings: ConfigWatch, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(
+        spool: SharedSpool,
+        settings: ConfigWatch,
+        metrics: Arc<Metrics>,
+        sender: Arc<State>,
+    ) -> Self {
         let config = Arc::clone(&settings.borrow());
         let intake = Intake::new(metaflow_intake::Config {
             host_name: Identity::read().hostname,
@@ -58,7 +72,15 @@ impl Sink {
             sender_series_max: config.receivers.sender_series_max,
             future_seconds_max: FUTURE_SECONDS_MAX,
         });
-        Self { metrics, intake, spool, settings, warned_at: AtomicU64::new(0) }
+        Self {
+            metrics,
+            intake,
+            spool,
+            settings,
+            warned_at: AtomicU64::new(0),
+            sender,
+            described_for: Mutex::default(),
+        }
     }
 
     /// Fails while the agent takes no telemetry.
@@ -78,6 +100,7 @@ impl Sink {
     /// Returns what is durable now, and what was left out.
     pub(super) fn store(&self, batch: Batch, from: Provenance<'_>) -> Result<(Counts, Rejected), Refusal> {
         let (config, now) = (Arc::clone(&self.settings.borrow()), clock::now());
+        self.forget_series_after_reconnect();
         let key = self.spool.lock().key().to_vec();
         let policy = Policy { redaction: &config.redaction, key: &key };
         let mut request = Request::new(batch, from.kind, policy);
@@ -104,6 +127,18 @@ impl Sink {
         Ok((accepted, rejected))
     }
 
+    /// A node ends its connections when the store has lost its series. And a new node may write to another
+    /// shard, which never had them.
+    fn forget_series_after_reconnect(&self) {
+        let connected_at = *self.sender.connected_at.borrow();
+        let mut described_for = self.described_for.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(start) = connected_at.filter(|start| start.elapsed() >= INVENTORY_DELAY)
+            && described_for.replace(start) != Some(start)
+        {
+            self.intake.forget_stored();
+        }
+    }
+
     fn count_rejected(&self, from: Provenance<'_>, rejected: &Rejected, now: u64) {
         for (reason, items) in rejected.iter() {
             self.metrics.count_received(ReceiverCounter::RejectedItems, from.input, reason.name(), items);
@@ -115,6 +150,59 @@ impl Sink {
             let rejected = rejected.summary();
             tracing::warn!(input, sender = name, rejected, "telemetry was rejected");
             self.metrics.record_error(&format!("{input} from {name}: {rejected}"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_intake_formats::Limits;
+    use metaflow_schema::tables::SERIES;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::delivery::spool::{self, Spool};
+
+    #[test]
+    fn series_are_written_again_once_after_each_new_connection() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = spool::Config::new(directory.path().join("data"), 1 << 30);
+        let spool = SharedSpool::new(Spool::open(config, 1).unwrap().0);
+        let settings = watch::channel(Arc::new(Config::parse("").unwrap())).1;
+        let sink = Sink::new(spool.clone(), settings, Arc::default(), Arc::default());
+        let from = Provenance {
+            input: "influx",
+            name: "telegraf",
+            protocol: Protocol::Influx,
+            address: [127, 0, 0, 1].into(),
+            kind: SenderKind::Source,
+            process: None,
+            clock: SenderClock::Host,
+        };
+        let request = metaflow_intake_formats::Request {
+            body: b"queue length=1",
+            content_type: "",
+            content_encoding: "",
+            path: "/write",
+            query: "",
+            now_ns: clock::now().cast_signed() * 1_000,
+        };
+        let mut last_seq = None;
+        let mut writes_series = || {
+            sink.store(Protocol::Influx.decode(&request, &Limits::default()).unwrap(), from).unwrap();
+            let mut spool = spool.lock();
+            let mut has_series = false;
+            while let Some((seq, _)) = spool.next_after(last_seq) {
+                last_seq = Some(seq);
+                has_series |= spool.read(seq).unwrap().unwrap().table == SERIES.number;
+            }
+            has_series
+        };
+        assert_eq!([writes_series(), writes_series()], [true, false]);
+        for _ in 0..2 {
+            sink.sender.connected_at.send_replace(Instant::now().checked_sub(INVENTORY_DELAY));
+            assert_eq!([writes_series(), writes_series()], [true, false]);
         }
     }
 }

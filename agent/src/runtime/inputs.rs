@@ -30,7 +30,9 @@ impl Inputs {
         short_lived: &Arc<ShortLivedProcesses>,
     ) -> anyhow::Result<Self> {
         let (config, stop) = (&process.config, process.stop.child_token());
-        let sink = Arc::new(Sink::new(process.spool.clone(), settings.clone(), Arc::clone(&process.metrics)));
+        let metrics = Arc::clone(&process.metrics);
+        let sink =
+            Arc::new(Sink::new(process.spool.clone(), settings.clone(), metrics, Arc::clone(&process.state)));
         let threads = intake::collect(config, &sink, inventory.subscribe(), &stop)?;
         if config.receivers.enabled {
             let senders = Senders::new(inventory.subscribe(), host.subscribe(), Arc::clone(short_lived));

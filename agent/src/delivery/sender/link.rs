@@ -113,6 +113,7 @@ impl Sender {
         self.state.connections.fetch_add(1, Ordering::Relaxed);
         self.state.connected.store(true, Ordering::Relaxed);
         let now = Instant::now();
+        self.state.connected_at.send_replace(Some(now));
         self.wait_for_other_agents(now);
         let session = Session::new(now, servers.idle_timeout(now, self.config.idle_timeout));
         let link = Link {

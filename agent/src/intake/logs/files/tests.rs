@@ -36,7 +36,12 @@ impl Fixture {
         let config = Config::parse(&format!("[[logs.files]]\npath = {pattern:?}\n{rule}")).unwrap();
         let spool = Spool::open(spool::Config::new(directory.path().join("data"), 1 << 30), 1).unwrap().0;
         let spool = SharedSpool::new(spool);
-        let sink = Sink::new(spool.clone(), watch::channel(Arc::new(config.clone())).1, Arc::default());
+        let sink = Sink::new(
+            spool.clone(),
+            watch::channel(Arc::new(config.clone())).1,
+            Arc::default(),
+            Arc::default(),
+        );
         let context = Context {
             sink: Arc::new(sink),
             inventory: watch::channel(Arc::default()).1,
