@@ -21,6 +21,7 @@ mod rows;
 mod scheduler;
 mod sharing;
 mod sql;
+mod tail;
 #[cfg(test)]
 mod tests;
 pub mod top;

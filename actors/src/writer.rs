@@ -52,6 +52,8 @@ pub struct Config {
     pub is_shared: bool,
     /// A signal without a route goes to ClickHouse only.
     pub routes: Arc<[sinks::Route]>,
+    /// The cluster's Unix time in milliseconds, for the IDs by which tails find inserts.
+    pub clock_ms: fn() -> u64,
 }
 
 impl Default for Config {
@@ -67,6 +69,7 @@ impl Default for Config {
             queue_max: 65_536,
             is_shared: false,
             routes: Arc::default(),
+            clock_ms: || 0,
         }
     }
 }
@@ -241,7 +244,16 @@ impl TableWriter {
         let routes: Arc<[_]> = config.routes.iter().filter(|route| route.exports(table)).cloned().collect();
         // Rows are exported just before their insert, so they must not wait for a reader.
         config.age_unread = config.age_unread.filter(|_| routes.is_empty());
-        let inserter = Inserter { store, table, before_insert, metrics, index, is_shared, routes };
+        let inserter = Inserter {
+            store,
+            table,
+            before_insert,
+            metrics,
+            index,
+            is_shared,
+            routes,
+            clock_ms: config.clock_ms,
+        };
         Batcher::new(config, inserter, report).run(queue).await;
     }
 }

@@ -35,6 +35,10 @@ pub(crate) fn cluster_microseconds() -> u64 {
     (nanoseconds() / 1_000).cast_unsigned().saturating_add_signed(offset_us)
 }
 
+pub(crate) fn cluster_milliseconds() -> u64 {
+    cluster_microseconds() / 1_000
+}
+
 pub(crate) fn set_cluster_offset_ms(offset_ms: i64) {
     CLUSTER_OFFSET_MS.store(offset_ms, Ordering::Relaxed);
 }

@@ -101,6 +101,12 @@ impl Store {
         self.topology().shards().len() > 1
     }
 
+    /// The servers that a query would read now.
+    pub(crate) fn read_servers(&self) -> Vec<String> {
+        let topology = self.topology();
+        topology.route(&topology.shards(), self.pinned.as_ref()).servers
+    }
+
     /// Like [`Self::query_stream`], but over all reachable shards, and adds the others to `missing`. The
     /// statement must come from `metaflow_query`, and must send no data before it has finished.
     pub fn query_shards<'a>(

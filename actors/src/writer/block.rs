@@ -1,11 +1,24 @@
 //! A single-partition block, and the batches that its rows came from. No I/O.
 
-use std::{collections::HashSet, ops::Range, sync::Arc};
+use std::{
+    collections::HashSet,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    ops::Range,
+    sync::Arc,
+};
 
-use metaflow_schema::rows::SchemaMismatch;
+use metaflow_schema::{
+    ColumnData,
+    rows::SchemaMismatch,
+    tables::telemetry::{INSERT_HASH_BITS, INSERT_ID},
+};
 
 use crate::runtime::rows::{BatchId, Rows};
 use crate::store::Pushes;
+
+/// An insert's ID advances in steps of this time while it is retried. Tails would not find it with an old
+/// one, and mirrors should agree on it although their attempts begin at slightly different times.
+const RESTAMP_INTERVAL_MS: u64 = 10_000;
 
 /// One batch's rows within a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +63,23 @@ impl Block {
 
     pub(super) fn ids(&self) -> Vec<BatchId> {
         self.chunks.iter().map(|chunk| chunk.id).collect()
+    }
+
+    /// Gives the rows the ID of an insert that begins now, if their table has one.
+    pub(super) fn stamp(&mut self, now_ms: u64) {
+        let Some(ColumnData::U64(ids)) = self.rows.column(INSERT_ID) else { return };
+        let previous = ids.first().copied().unwrap_or(0);
+        let time_ms = match previous >> INSERT_HASH_BITS {
+            0 => now_ms,
+            first_ms => now_ms.max(first_ms) - now_ms.saturating_sub(first_ms) % RESTAMP_INTERVAL_MS,
+        };
+        let mut hasher = DefaultHasher::new();
+        (self.partition, self.ids()).hash(&mut hasher);
+        let id = time_ms << INSERT_HASH_BITS | hasher.finish() >> (u64::BITS - INSERT_HASH_BITS);
+        // Rows that mirrors share are copied only if this differs.
+        if id != previous {
+            Arc::make_mut(&mut self.rows).fill(INSERT_ID, id);
+        }
     }
 
     /// Marks all batches as possibly stored by another node.
@@ -143,7 +173,7 @@ fn count(rows: &Rows) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use metaflow_schema::{ColumnData, tables::NETWORK_MAP_1S};
+    use metaflow_schema::tables::{LOGS, NETWORK_MAP_1S};
 
     use super::*;
 
@@ -159,6 +189,19 @@ mod tests {
     fn seqs(block: &Block) -> Vec<u64> {
         let Some(ColumnData::U64(seqs)) = block.rows.column("batch_seq") else { panic!("no batches") };
         seqs.clone()
+    }
+
+    #[test]
+    fn an_insert_id_is_recent_and_the_same_on_mirrors() {
+        let id = |seq, attempts_ms: &[u64]| {
+            let rows = Rows::with_columns(&LOGS, 2, []).unwrap();
+            let mut block = Block::new(0, BatchId { agent_id: 1, seq }, false, rows);
+            attempts_ms.iter().for_each(|now_ms| block.stamp(*now_ms));
+            block.rows.column(INSERT_ID).unwrap().number(1).cast_unsigned()
+        };
+        assert_eq!(id(1, &[500, 507]), id(1, &[500, 4_000]));
+        assert_ne!(id(1, &[500]), id(2, &[500]));
+        assert_eq!(id(1, &[500, 3_607_000]) >> INSERT_HASH_BITS, 3_600_500);
     }
 
     #[test]

@@ -53,6 +53,7 @@ pub(super) struct Inserter<S> {
     pub(super) is_shared: bool,
     /// Those that have this table's rows exported as well as stored.
     pub(super) routes: Arc<[Route]>,
+    pub(super) clock_ms: fn() -> u64,
 }
 
 /// What became of a block on one server.
@@ -95,6 +96,7 @@ impl<S: StoreAccess> Inserter<S> {
             return Vec::new();
         }
         let settled = loop {
+            block.stamp((self.clock_ms)());
             match self.store_everywhere(&block).await {
                 Ok(settled) => break settled,
                 Err(error) => self.record_failure(&error, "no server has a block"),
@@ -209,6 +211,7 @@ impl<S: StoreAccess> Inserter<S> {
             if work.block.chunks.is_empty() {
                 return;
             }
+            work.block.stamp((self.clock_ms)());
             let query_id = self.store.query_id();
             match self.insert(&work, &query_id).await {
                 Ok(_) if work.token_used => {

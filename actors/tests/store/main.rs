@@ -37,4 +37,5 @@ mod slow;
 mod sql;
 mod stand_ins;
 mod summaries;
+mod tails;
 mod types;

@@ -37,6 +37,7 @@ use crate::query::{
 use crate::session::{Login, LoginLink, RevokeSessions, SessionStatus};
 use crate::stores::{AddStore, DeleteRows, Deleted, DrainStore, ReplaceStore, StoreChanged, StoreServer};
 use crate::tags::{self, Overrides};
+use crate::tail::{TailRequest, TailResponse};
 use crate::{Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
 /// Declares a constant for each endpoint, so that none can be missing from the OpenAPI document.
@@ -87,6 +88,8 @@ endpoints! {
     CHANGES: Get "/v1/changes", ChangesRequest => ServiceChanges;
     /// The patterns of log records.
     LOG_PATTERNS: Get "/v1/log-patterns", LogPatternsRequest => LogPatterns;
+    /// The log records or spans that have been stored since the previous call.
+    TAIL: Post "/v1/tail", Body<TailRequest> => TailResponse;
     /// Streams live requests from the whole cluster until the client disconnects.
     OBSERVE: Get "/v1/observe", LiveFilter => Lines<LiveLine>;
     /// Searches, counts and lists the agents in the cluster.

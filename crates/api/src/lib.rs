@@ -29,6 +29,7 @@ pub mod session;
 pub mod stores;
 pub mod tabular;
 pub mod tags;
+pub mod tail;
 
 use std::{marker::PhantomData, time::Duration};
 
@@ -54,6 +55,7 @@ pub fn response_timeout(path: &str) -> Duration {
         "/v1/stats/",
         "/v1/profile/",
         "/v1/top",
+        "/v1/tail",
         "/v1/diagnosis",
         "/v1/changes",
         "/v1/objectives",

@@ -28,6 +28,7 @@ pub mod rollup;
 pub mod selection;
 mod sql;
 pub mod summaries;
+pub mod tail;
 pub mod view;
 
 use clock::Clock;
@@ -37,7 +38,7 @@ pub use render::Regexes;
 pub use render::distributed::{DISTRIBUTED_SETTINGS, Remote, distributed, distributed_by_table};
 pub use selection::Selection;
 pub use sql::export::{Export, Format};
-pub use sql::{compile, compile_for, compile_with};
+pub use sql::{compile, compile_for, compile_list, compile_with};
 pub use view::StoreView;
 
 /// Maximum length of SQL, as of the other languages. A list of 25,000 pods fits.

@@ -49,6 +49,30 @@ pub fn compile_for(
     compile_statement(sql, request, &clock).map_err(|error| suggest_quoting(sql, error))
 }
 
+/// Compiles a `SELECT` that lists rows of the logical table `family`, after `change` has been applied to it.
+pub fn compile_list(
+    sql: &str,
+    family: &str,
+    request: &Request<'_>,
+    store: StoreView,
+    change: impl FnOnce(Selection) -> Selection,
+) -> Result<crate::Statement, Error> {
+    let no_list = || Error::new(format!("expected a SELECT from {family} without aggregates or joins"));
+    let Statement::Query { query, explain: None, series_limits } = statement::parse(sql)? else {
+        return Err(no_list());
+    };
+    let clock = Clock::new(request)?.with_store(store);
+    let composer = Composer::new(request, &clock, false);
+    let (query, _) = Context::new(request, &clock).statement(&query, &composer, &series_limits)?;
+    let Query::Table(list) = query else { return Err(no_list()) };
+    if list.is_grouped() || list.distinct || range::source(&list.table, request)?.family.name != family {
+        return Err(no_list());
+    }
+    let selection = change(*list);
+    let rows = selection.limit;
+    composer.statement(Query::Table(Box::new(selection)), rows)
+}
+
 impl Selection {
     /// Adds a row filter that a user wrote in SQL, such as `host = 'web-1' AND pid = 17`.
     pub fn sql_filter(self, condition: &str, request: &Request<'_>) -> Result<Self, Error> {

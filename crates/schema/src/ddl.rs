@@ -325,7 +325,8 @@ pub fn declare_index(index @ Index { name, column, kind }: &Index) -> String {
         _ if column.contains('(') => (*column).to_owned(),
         _ => format!("`{column}`"),
     };
-    format!("INDEX {name} {expression} TYPE {kind} GRANULARITY 1")
+    let granularity = if kind.contains("GRANULARITY") { "" } else { " GRANULARITY 1" };
+    format!("INDEX {name} {expression} TYPE {kind}{granularity}")
 }
 
 /// A projection definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.

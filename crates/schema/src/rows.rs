@@ -100,6 +100,14 @@ impl Rows {
         self.cells.get(at)
     }
 
+    /// Sets a `UInt64` column to one value in all rows, if the table has that column.
+    pub fn fill(&mut self, name: &str, value: u64) {
+        let at = self.table.columns().iter().position(|column| column.name == name);
+        if let Some(ColumnData::U64(cells)) = at.map(|at| &mut self.cells[at]) {
+            cells.fill(value);
+        }
+    }
+
     /// The timestamp of each row in Unix seconds, or 0 if the table has none.
     pub fn seconds(&self) -> impl Iterator<Item = i64> {
         let times =

@@ -223,7 +223,12 @@ fn writer_config(config: &Config) -> writer::Config {
     let is_shared = is_server(&config.store);
     // Only this node reads an embedded engine.
     let age_unread = (!is_shared).then_some(UNREAD_AGE_MAX);
-    writer::Config { is_shared, age_unread, ..writer::Config::default() }
+    writer::Config {
+        is_shared,
+        age_unread,
+        clock_ms: clock::cluster_milliseconds,
+        ..writer::Config::default()
+    }
 }
 
 fn labeler_config(config: &Config, store: &Store) -> labeler::Config {

@@ -200,6 +200,7 @@ async fn check(is_uncertain: bool, others: Option<Duration>, faults: &[Fault]) -
         index: TABLES.iter().position(|table| std::ptr::eq(*table, &NETWORK_MAP_1S)).unwrap(),
         is_shared: true,
         routes: Arc::default(),
+        clock_ms: || 0,
     };
     let settled = inserter.store(Block::new(0, ID, is_uncertain, rows)).await;
     assert_eq!(settled, [(ID, Ok(()))]);

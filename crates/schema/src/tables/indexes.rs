@@ -7,7 +7,7 @@ pub struct Index {
     pub name: &'static str,
     /// A column, a tuple of several, or an expression with a function.
     pub column: &'static str,
-    /// The ClickHouse index type.
+    /// The ClickHouse index type, and its `GRANULARITY` unless that is 1.
     pub kind: &'static str,
 }
 

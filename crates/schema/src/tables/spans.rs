@@ -10,7 +10,7 @@ use super::{
     ATTRIBUTE_INDEX, Engine, Index, PROCESS, Partition, TIME_INDEX, Table, id_index,
     indexes::minute_counts,
     sides::{OBSERVATION_POINT, SERVER_PORT},
-    telemetry::{EXCEPTION, EXCEPTION_INDEX, HAS_EXCEPTION, PUSH},
+    telemetry::{EXCEPTION, EXCEPTION_INDEX, HAS_EXCEPTION, INSERT, INSERT_INDEXES, PUSH},
 };
 use crate::{
     column::{Declared, Field, columns},
@@ -149,7 +149,7 @@ pub static SPANS: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: &[HAS_EXCEPTION, "toStartOfFiveMinutes(time)", "auto_service_type", "auto_service_id", "time"],
-    parts: &[(SENT, 0), (DERIVED, 0), (EXCEPTION, 0), (PUSH, 0)],
+    parts: &[(SENT, 0), (DERIVED, 0), (EXCEPTION, 0), (PUSH, 0), (INSERT, 0)],
     sides: PROCESS,
     indexes: &[
         TIME_INDEX,
@@ -159,6 +159,8 @@ pub static SPANS: Table = Table {
         id_index("by_resources", "(pod_id, host_id, pod_ns_id)"),
         ATTRIBUTE_INDEX,
         EXCEPTION_INDEX,
+        INSERT_INDEXES[0],
+        INSERT_INDEXES[1],
     ],
     projections: &[minute_counts!("span_kind", "status_code", "response_status", metrics::DURATION_BUCKET)],
     metrics: metrics::SPANS,

@@ -32,6 +32,21 @@ pub(super) const PUSH: &[Declared] = columns! {
     250 => push_key: U64 Plain, "ZSTD(1)";
 };
 
+/// The column by which tails follow a table.
+pub const INSERT_ID: &str = "insert_id";
+/// An insert's ID is its Unix time in milliseconds, followed by this many bits of a hash.
+pub const INSERT_HASH_BITS: u32 = 20;
+pub(super) const INSERT: &[Declared] = columns! {
+    /// identifies the insert that stored the row, and grows with its time; 0 if unknown
+    _ => insert_id: U64 Plain, "ZSTD(1)";
+};
+/// Tails ask every second for recent inserts, whatever their rows' times. The coarse index rules out old
+/// parts with a few entries each.
+pub(super) const INSERT_INDEXES: [Index; 2] = [
+    Index { name: "by_insert_coarse", column: INSERT_ID, kind: "minmax GRANULARITY 4096" },
+    Index { name: "by_insert", column: INSERT_ID, kind: "minmax" },
+];
+
 const SERIES_COLUMNS: &[Declared] = columns! {
     /// time of a sample; a series has a row for each day (UTC) on which it has samples
     2 => time: Millis Time;
@@ -204,12 +219,10 @@ pub static LOGS: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(7),
     order_by: &[HAS_EXCEPTION, "auto_service_type", "auto_service_id", "time"],
-    parts: &[(LOG_COLUMNS, 0), (EXCEPTION, 0), (PUSH, 0)],
+    parts: &[(LOG_COLUMNS, 0), (EXCEPTION, 0), (PUSH, 0), (INSERT, 0)],
     sides: PROCESS,
     indexes: &[
         TIME_INDEX,
-        // Tails ask every second for the records that have arrived since.
-        Index { name: "by_arrival", column: "observed_time", kind: "minmax" },
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
         // A filter on the service also accepts the sender's name for it. ClickHouse applies such an `OR` to
         // indexes, but not to the sort key.
@@ -223,6 +236,8 @@ pub static LOGS: Table = Table {
         // half this size, up to half of the granules would seem to have a word of five letters.
         Index { name: "by_ngram", column: "body", kind: "ngrambf_v1(4, 8192, 2, 0)" },
         EXCEPTION_INDEX,
+        INSERT_INDEXES[0],
+        INSERT_INDEXES[1],
     ],
     projections: &[minute_counts!("level"), STREAM_COUNTS],
     metrics: metrics::ROWS_ONLY,

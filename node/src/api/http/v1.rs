@@ -18,5 +18,6 @@ pub(crate) mod patterns;
 pub(crate) mod profile;
 pub(crate) mod stores;
 pub(crate) mod tags;
+pub(crate) mod tail;
 pub(crate) mod top;
 pub(crate) mod trace;

@@ -177,10 +177,11 @@ pub(crate) enum Denied {
 }
 
 /// POST endpoints that are read-only.
-const READ_ONLY_POSTS: [&str; 6] = [
+const READ_ONLY_POSTS: [&str; 7] = [
     crate::api::http::compat::clickhouse::PATH,
     crate::api::http::QUERY_ALIAS,
     v1::QUERY.path,
+    v1::TAIL.path,
     v1::TRACE.path,
     v1::PROFILE.path,
     crate::api::http::mcp::PATH,
@@ -390,6 +391,7 @@ mod tests {
             (Method::GET, "/metrics", Some(Scope::Read)),
             (Method::GET, "/v1/query", Some(Scope::Read)),
             (Method::POST, "/v1/query/", Some(Scope::Read)),
+            (Method::POST, "/v1/tail", Some(Scope::Read)),
             (Method::POST, "/v1/profile/ProfileTracing", Some(Scope::Read)),
             (Method::POST, "/prometheus/api/v1/query_range", Some(Scope::Read)),
             (Method::DELETE, "/prometheus/api/v1/series", Some(Scope::Admin)),
