@@ -273,8 +273,8 @@ async fn check_follow(node: &Node) {
         async || tokio::time::timeout(TEST_TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
     assert!(next().await.contains("it's"));
     // Each appears once, even though it is older than what was shown.
-    for line in ["late", "later"] {
-        node.push("/loki/api/v1/push", loki(&json!({ "service_name": "billing" }), now() - 600, &[line]))
+    for (line, age) in [("late", 600), ("later", 86_400)] {
+        node.push("/loki/api/v1/push", loki(&json!({ "service_name": "billing" }), now() - age, &[line]))
             .await;
         assert!(next().await.ends_with(line));
     }

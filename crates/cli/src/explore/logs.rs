@@ -1,14 +1,15 @@
 //! `metaflow logs`: shows the latest log records and optionally follows new ones.
 //!
-//! Following polls by the time at which records were received, so it also shows those that a sender delayed.
+//! Following polls the node's tail, so it also shows records that were delayed on their way.
 
-use std::{
-    collections::HashMap,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
-use metaflow_api::query::QueryRequest;
+use metaflow_api::{
+    endpoints,
+    query::QueryRequest,
+    tail::{TailRequest, TailResponse, TailTable},
+};
 use metaflow_schema::enums::LogLevel;
 use metaflow_terminal::escape_line;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ use super::filter::{Filter, Scope, quoted};
 use crate::{
     Client, Failure,
     arguments::TimeRange,
+    client::{warn, warn_if_partial},
     output::{Format, csv_line, document},
     print, print_error,
 };
@@ -25,13 +27,10 @@ use crate::{
 const SINCE_DEFAULT: Duration = Duration::from_secs(3_600);
 const CSV_FIELDS: [&str; 7] = ["time_us", "service", "host", "level", "body", "trace_id", "span_id"];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How much later than a record of another batch or node an older one may be stored.
-const OVERLAP_MICROS: u64 = 10_000_000;
 /// Maximum records per poll.
 const POLL_RECORDS_MAX: usize = 20_000;
 /// The columns of a [`Record`].
-const COLUMNS: &str = "end_time, auto_service, host, level_str, body, trace_id, span_id, label, attribute, \
-                       observed_time, agent_id, batch_seq, position";
+const COLUMNS: &str = "end_time, auto_service, host, level_str, body, trace_id, span_id, label, attribute";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -75,36 +74,21 @@ struct Record {
     labels: String,
     #[serde(serialize_with = "object")]
     attributes: String,
-    #[serde(skip_serializing)]
-    observed_us: u64,
-    #[serde(skip_serializing)]
-    agent_id: u32,
-    #[serde(skip_serializing)]
-    batch_seq: u64,
-    #[serde(skip_serializing)]
-    position: u32,
-}
-
-/// Which records have been printed, or skipped at the start.
-#[derive(Debug, Default)]
-struct Cursor {
-    /// All records that were received up to this time are done.
-    done_us: u64,
-    /// When the later ones were received.
-    printed: HashMap<(u32, u64, u32), u64>,
 }
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let (condition, format) = (condition(&arguments)?, arguments.format);
-    let mut cursor = Cursor::default();
-    let mut first = condition.clone();
-    if arguments.follow {
-        // Everything received after this is left to the polls, so that nothing falls between the two.
-        let latest = query(client, format!("SELECT Max(observed_time) FROM logs WHERE {condition}")).await?;
-        cursor.done_us = latest.first().and_then(|row| row.first()?.as_u64()).unwrap_or(0);
-        first = format!("{condition} AND observed_time <= {}", cursor.done_us);
-    }
-    let records = fetch(client, &first, "end_time DESC, ", arguments.limit).await?;
+    let format = arguments.format;
+    let terms = conditions(&arguments)?;
+    let in_range = [vec![arguments.range.condition(SINCE_DEFAULT)?], terms.clone()].concat();
+    let sql = statement(&in_range, "end_time DESC, ", arguments.limit);
+    let (records, cursor) = if arguments.follow {
+        let first = poll(client, sql, None).await?;
+        warn_if_partial(first.partial.as_ref());
+        (decode(first.values.into_iter().map(|row| row.0))?, Some(first.cursor))
+    } else {
+        let result = client.query(&QueryRequest { sql, ..QueryRequest::default() }).await?;
+        (decode(result.values.into_iter())?, None)
+    };
     if format == Format::Csv {
         print(&csv_line(CSV_FIELDS.map(str::to_owned).into_iter()))?;
     }
@@ -116,21 +100,19 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
             arguments.range.describe(SINCE_DEFAULT)
         ));
     }
-    if !arguments.follow {
-        return Ok(());
-    }
+    let Some(cursor) = cursor else { return Ok(()) };
     tokio::select! {
-        failure = follow(client, &condition, cursor, format) => failure,
+        failure = follow(client, statement(&terms, "", POLL_RECORDS_MAX), cursor, format) => failure,
         _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }
 
-async fn follow(client: &Client, condition: &str, mut cursor: Cursor, format: Format) -> Result<(), Failure> {
+async fn follow(client: &Client, sql: String, mut cursor: String, format: Format) -> Result<(), Failure> {
+    let mut reported = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let condition = format!("{condition} AND observed_time > {}", cursor.done_us);
-        let records = match fetch(client, &condition, "", POLL_RECORDS_MAX).await {
-            Ok(records) => records,
+        let new = match poll(client, sql.clone(), Some(cursor.clone())).await {
+            Ok(new) => new,
             // The node may just be restarting.
             Err(failure @ (Failure::Unreachable(_) | Failure::Degraded(_))) => {
                 print_error(&failure);
@@ -138,31 +120,27 @@ async fn follow(client: &Client, condition: &str, mut cursor: Cursor, format: Fo
             }
             Err(failure) => return Err(failure),
         };
-        let new = cursor.advance(records);
-        if new.len() == POLL_RECORDS_MAX {
-            print_error(&"too many records to follow, some were skipped: narrow the filter");
+        cursor = new.cursor;
+        if new.partial != reported {
+            warn_if_partial(new.partial.as_ref());
+            reported = new.partial;
         }
-        print(&render(&new, format)?)?;
+        if new.skipped > 0 {
+            warn(&format!("skipped {} records that arrived too fast: narrow the filter", new.skipped));
+        }
+        print(&render(&decode(new.values.into_iter().map(|row| row.0))?, format)?)?;
     }
 }
 
-impl Cursor {
-    /// Returns the records that have not been printed.
-    fn advance(&mut self, mut records: Vec<Record>) -> Vec<Record> {
-        records.retain(|it| {
-            self.printed.insert((it.agent_id, it.batch_seq, it.position), it.observed_us).is_none()
-        });
-        let latest = records.iter().map(|record| record.observed_us).max().unwrap_or(0);
-        self.done_us = self.done_us.max(latest.saturating_sub(OVERLAP_MICROS));
-        self.printed.retain(|_, observed_us| *observed_us > self.done_us);
-        records
-    }
+async fn poll(client: &Client, sql: String, cursor: Option<String>) -> Result<TailResponse, Failure> {
+    client.post(&endpoints::TAIL, &TailRequest { table: TailTable::Logs, sql, cursor, timezone: None }).await
 }
 
-fn condition(
-    Arguments { service, range, level, grep, filter, sql, .. }: &Arguments,
-) -> Result<String, Failure> {
-    let mut terms = vec![range.condition(SINCE_DEFAULT)?];
+/// The conditions other than the time range, which applies only to the records that are shown at first.
+fn conditions(
+    Arguments { service, level, grep, filter, sql, .. }: &Arguments,
+) -> Result<Vec<String>, Failure> {
+    let mut terms = vec![];
     terms.extend(
         service.as_deref().map(quoted).map(|name| format!("(auto_service = {name} OR app_service = {name})")),
     );
@@ -173,21 +151,21 @@ fn condition(
     }));
     terms.extend(Filter::parse(filter, Scope::Logs)?.sql());
     terms.extend(sql.as_ref().map(|sql| format!("({sql})")));
-    Ok(terms.join(" AND "))
+    Ok(terms)
 }
 
-/// The last records by `order` and then by arrival, oldest first.
-async fn fetch(client: &Client, condition: &str, order: &str, limit: usize) -> Result<Vec<Record>, Failure> {
-    let order = format!("{order}observed_time DESC, position DESC");
-    let rows =
-        query(client, format!("SELECT {COLUMNS} FROM logs WHERE {condition} ORDER BY {order} LIMIT {limit}"));
-    let records = rows.await?.into_iter().rev().map(|row| serde_json::from_value(row.into()));
-    let records: Result<_, _> = records.collect();
+/// Selects the last records by `order` and then by arrival.
+fn statement(terms: &[String], order: &str, limit: usize) -> String {
+    let filter = if terms.is_empty() { String::new() } else { format!("WHERE {} ", terms.join(" AND ")) };
+    format!(
+        "SELECT {COLUMNS} FROM logs {filter}ORDER BY {order}observed_time DESC, position DESC LIMIT {limit}"
+    )
+}
+
+/// Returns the records of a [`statement`], oldest first.
+fn decode(rows: impl DoubleEndedIterator<Item = Vec<Value>>) -> Result<Vec<Record>, Failure> {
+    let records: Result<_, _> = rows.rev().map(|row| serde_json::from_value(row.into())).collect();
     records.map_err(|error| Failure::Degraded(format!("the node returned an unexpected log record: {error}")))
-}
-
-async fn query(client: &Client, sql: String) -> Result<Vec<Vec<Value>>, Failure> {
-    Ok(client.query(&QueryRequest { sql, ..QueryRequest::default() }).await?.values)
 }
 
 fn render(records: &[Record], format: Format) -> Result<String, Failure> {
