@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::{
     Memory,
     pipeline::entry::Entry,
-    store::{Arrival, Reader, Scan, TIME_NS_MAX},
+    store::{Reader, Scan, TIME_NS_MAX},
     syntax::{LogQuery, metric::MetricQuery},
 };
 pub use tail::{Tail, Update};
@@ -102,7 +102,7 @@ impl Request<'_> {
         let (query, limit) =
             (log_query(self.parameters, text)?, count(self.parameters, "limit", LINES_DEFAULT)?);
         let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
-        let entries = read_lines(&reader, is_backward.unwrap_or(true), limit, |_| true)?;
+        let entries = read_lines(&reader, is_backward.unwrap_or(true), limit)?;
         Reply::new(&streams::Data::new(entries, self.categorizes_labels))
     }
 
@@ -161,20 +161,13 @@ fn range_ns(parameters: &Parameters, now_ns: i64) -> Result<Range<i64>, Error> {
     Ok(start_ns..end_ns)
 }
 
-/// The first entries whose arrival is `wanted`.
-fn read_lines(
-    reader: &Reader<'_>,
-    is_backward: bool,
-    limit: usize,
-    wanted: impl Fn(&Arrival) -> bool,
-) -> Result<Vec<Entry>, Error> {
+/// The first entries in one direction.
+fn read_lines(reader: &Reader<'_>, is_backward: bool, limit: usize) -> Result<Vec<Entry>, Error> {
     let (mut entries, mut memory) = (vec![], Memory::default());
     let columns = reader.all_columns(std::iter::empty())?;
-    reader.scan(&columns, Scan { is_backward, rows_expected: limit }, |entry, arrival| {
-        if wanted(&arrival) {
-            memory.charge(entry.bytes())?;
-            entries.push(entry);
-        }
+    reader.scan(&columns, Scan { is_backward, rows_expected: limit }, |entry| {
+        memory.charge(entry.bytes())?;
+        entries.push(entry);
         Ok(entries.len() < limit)
     })?;
     Ok(entries)

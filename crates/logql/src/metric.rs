@@ -99,7 +99,7 @@ impl Samples<'_> {
                 self.add(&entry, bucket_end_ms(number(0)? as i64), number(1)?)
             });
         }
-        reader.scan(&columns, Scan { is_backward: false, rows_expected: usize::MAX }, |entry, _| {
+        reader.scan(&columns, Scan { is_backward: false, rows_expected: usize::MAX }, |entry| {
             let value = match (is_unwrapped, counts_bytes) {
                 (true, _) => entry.value,
                 (false, true) => entry.line.len() as f64,

@@ -42,8 +42,7 @@ pub(crate) struct Reader<'a> {
     filters: Vec<Predicate>,
     /// The stages that are not.
     pub(crate) stages: Vec<&'a Stage>,
-    /// The result of [`values::list`]. It is looked up at the first read, so a tail gets the streams of all
-    /// batches that it has listed before.
+    /// The result of [`values::list`]. It is looked up at the first read.
     listed: OnceCell<Vec<Predicate>>,
 }
 
@@ -52,13 +51,6 @@ pub(crate) struct Reader<'a> {
 pub(crate) struct Scan {
     pub(crate) is_backward: bool,
     pub(crate) rows_expected: usize,
-}
-
-/// When and in which batch a line was received.
-pub(crate) struct Arrival {
-    pub(crate) time_us: i64,
-    /// The sending agent or node, and its sequence number.
-    pub(crate) batch: (u64, u64),
 }
 
 /// The total length of a group's lines.
@@ -131,7 +123,7 @@ impl<'a> Reader<'a> {
         &self,
         columns: &Columns,
         Scan { is_backward, rows_expected }: Scan,
-        mut each: impl FnMut(Entry, Arrival) -> Result<bool, Error>,
+        mut each: impl FnMut(Entry) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let (mut first_us, mut last_us) = self.bounds_us();
         let (mut window_us, mut limit) = (WINDOW_US_FIRST, rows_expected.clamp(1, PAGE_ROWS_FIRST_MAX));
@@ -147,7 +139,7 @@ impl<'a> Reader<'a> {
             self.backend.rows(Selection { offset: edge_rows, ..page }, &mut |row| {
                 bytes += row.iter().map(|cell| cell.as_str().map_or(8, str::len)).sum::<usize>();
                 let mut cells = row.into_iter();
-                let (time_ns, arrival, line) = decode_line(&mut cells).ok_or_else(unexpected_row)?;
+                let (time_ns, line) = decode_line(&mut cells).ok_or_else(unexpected_row)?;
                 edge_rows = if time_ns / 1_000 == edge_us { edge_rows + 1 } else { 1 };
                 (edge_us, rows) = (time_ns / 1_000, rows + 1);
                 if wants_more
@@ -155,7 +147,7 @@ impl<'a> Reader<'a> {
                     && let Some(mut entry) = columns.decode(self.query, self.backend, &mut cells)?
                 {
                     (entry.time_ns, entry.line) = (time_ns, line);
-                    wants_more = !self.passes(&mut entry)? || each(entry, arrival)?;
+                    wants_more = !self.passes(&mut entry)? || each(entry)?;
                 }
                 self.backend.check_canceled()
             })?;
@@ -199,15 +191,6 @@ impl<'a> Reader<'a> {
                 each(entry, cells.collect())?;
             }
             self.backend.check_canceled()
-        })
-    }
-
-    /// Passes on the batches that have candidates, with the time of their earliest one.
-    pub(crate) fn arrivals(&self, mut each: impl FnMut(Arrival)) -> Result<(), Error> {
-        let selection = self.selection(self.bounds_us()).group_by(["agent_id", "batch_seq"].map(field));
-        let selection = selection.select([Aggregate::Min("observed_time".into())]).limit(ROWS_MAX);
-        self.backend.rows(selection, &mut |row| {
-            decode_arrival(&mut row.into_iter()).map(&mut each).ok_or_else(unexpected_row)
         })
     }
 
@@ -277,7 +260,7 @@ impl<'a> Reader<'a> {
     /// Lines with the same time keep the order in which they were sent.
     fn page(&self, columns: &Columns, bounds_us: (i64, i64), is_backward: bool) -> Selection {
         let selection = (self.selection(bounds_us).select([ExprKind::Nanos]))
-            .select(["agent_id", "batch_seq", "observed_time", "body"].map(field))
+            .select([field("body")])
             .select(columns.values());
         let order = ["observed_time", "agent_id", "batch_seq", "position"].map(field);
         [ExprKind::Nanos.into()].into_iter().chain(order).fold(selection, |selection, key: Expr| {
@@ -286,13 +269,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn decode_line(cells: &mut impl Iterator<Item = Value>) -> Option<(i64, Arrival, String)> {
-    Some((cells.next()?.as_i64()?, decode_arrival(cells)?, text(cells.next()?)))
-}
-
-fn decode_arrival(cells: &mut impl Iterator<Item = Value>) -> Option<Arrival> {
-    Some(Arrival {
-        batch: (cells.next()?.as_u64()?, cells.next()?.as_u64()?),
-        time_us: cells.next()?.as_i64()?,
-    })
+fn decode_line(cells: &mut impl Iterator<Item = Value>) -> Option<(i64, String)> {
+    Some((cells.next()?.as_i64()?, text(cells.next()?)))
 }

@@ -194,36 +194,3 @@ fn labels_are_listed_from_stored_counts() {
         );
     }
 }
-
-/// A store whose first statement lists one batch, unless its region is missing.
-struct OneBatch {
-    is_missing: bool,
-    statements: std::cell::Cell<usize>,
-}
-
-impl Backend for OneBatch {
-    fn rows(&self, _: Selection, each: Each<'_, Vec<serde_json::Value>>) -> Result<(), Error> {
-        let is_listed = self.statements.replace(self.statements.get() + 1) == 0 && !self.is_missing;
-        if is_listed { each(vec![1.into(), 1.into(), (i64::from(NOW) * 1_000_000).into()]) } else { Ok(()) }
-    }
-
-    fn blocks(&self, _: Read, _: Each<'_, Block>) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn check_canceled(&self) -> Result<(), Error> {
-        Ok(())
-    }
-}
-
-#[test]
-fn a_tail_does_not_repeat_a_region_that_missed_a_poll() {
-    let now_ns = i64::from(NOW) * 1_000_000_000;
-    let mut tail = crate::api::Tail::new(&Parameters::parse(b"", r#"query={app="a"}"#), now_ns).unwrap();
-    let reads_lines = [true, false, true, false].map(|is_missing| {
-        let backend = OneBatch { is_missing, statements: 0.into() };
-        tail.poll(&backend, now_ns).unwrap();
-        backend.statements.get() > 1
-    });
-    assert_eq!(reads_lines, [true, true, false, false]);
-}

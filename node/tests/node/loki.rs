@@ -276,10 +276,15 @@ async fn check_tail(client: &Client<'_>) -> impl Sized + use<> {
     };
     assert_eq!(lines().await, CART[2..]);
     // Each appears once, even though it is older than what was shown.
-    for line in ["late", "later"] {
-        let values = json!([[ns(client.start + 1, 0), line], [ns(client.start + 1, 0), "skip"]]);
+    for (line, second) in [("late", client.start + 1), ("later", client.start - 86_400)] {
+        let values = json!([[ns(second, 0), line], [ns(second, 0), "skip"]]);
         push(client.node, json!({ "app": "cart" }), values).await;
         assert_eq!(lines().await, [line]);
     }
+    let burst = (0..5_007).map(|number| json!([ns(client.start + 2, number * 300), "burst"]));
+    push(client.node, json!({ "app": "cart" }), burst.collect()).await;
+    let message: Value = serde_json::from_str(next(&mut socket).await.to_text().unwrap()).unwrap();
+    assert_eq!(texts(&message["streams"]).len(), 5_000);
+    assert_eq!(message["warnings"][0], "skipped 7 lines that arrived too fast: narrow the query");
     socket
 }

@@ -201,9 +201,7 @@ impl Request<'_> {
         let query = log_query(self.parameters, self.parameters.required("query")?)?;
         let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
         let (mut fields, mut memory) = (BTreeMap::<String, Field>::new(), Memory::default());
-        for mut entry in
-            read_lines(&reader, true, count(self.parameters, "line_limit", SAMPLE_LINES)?, |_| true)?
-        {
+        for mut entry in read_lines(&reader, true, count(self.parameters, "line_limit", SAMPLE_LINES)?)? {
             self.backend.check_canceled()?;
             let (name, parser) = match entry.line.trim_start().starts_with('{') {
                 true => ("json", Parser::Json(vec![])),

@@ -38,6 +38,12 @@ pub(crate) enum Failure {
     UnknownEndpoint,
 }
 
+impl From<querier::Error> for Failure {
+    fn from(error: querier::Error) -> Self {
+        Self::Querier(error)
+    }
+}
+
 /// The querier as a blocking backend.
 pub(crate) struct Blocking {
     querier: Querier<Store>,

@@ -1,6 +1,6 @@
 //! Live tailing over a WebSocket. It ends when the client leaves, its token is revoked or a poll fails.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::{
     extract::{Request, State},
@@ -11,8 +11,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Sink, SinkExt as _, StreamExt as _, future};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_logql::api::Tail;
 use metaflow_query::language::Parameters;
+use metaflow_schema::tables::LOGS;
 use ring::digest;
 use tokio::time::timeout;
 use tokio_tungstenite::{
@@ -115,15 +117,20 @@ async fn run(
 }
 
 /// Sends new lines until that fails, and returns why.
-async fn follow(sink: &mut (impl Sink<Message> + Unpin), services: &Services, mut tail: Tail) -> String {
+async fn follow(sink: &mut (impl Sink<Message> + Unpin), services: &Services, tail: Tail) -> String {
+    let tail = Arc::new(tail);
+    let read = |querier, inserts| {
+        let tail = Arc::clone(&tail);
+        evaluate(services, querier, None, move |backend: &Blocking| Some(tail.read(backend, inserts)))
+    };
+    let mut cursor = None;
     loop {
-        let poll = move |backend: &Blocking| {
-            Some(tail.poll(backend, clock::nanoseconds()).map(|update| (tail, update)))
-        };
         let mut reason = "the node is starting".to_owned();
         let explain = |failure: &Failure| reason = classify(failure).3;
-        let run = async |querier| evaluate(services, querier, None, poll).await.inspect_err(explain);
-        let Ok(((polled, mut update), partial)) = api::with_querier_or(services, refused_as_text, run).await
+        let run = |querier: Querier<Store>| async move {
+            querier.tail(&LOGS, cursor, clock::cluster_milliseconds(), read).await.inspect_err(explain)
+        };
+        let Ok(((mut update, next), partial)) = api::with_querier_or(services, refused_as_text, run).await
         else {
             return reason;
         };
@@ -133,7 +140,7 @@ async fn follow(sink: &mut (impl Sink<Message> + Unpin), services: &Services, mu
         if !timeout(WRITE_TIMEOUT, sink.send(message)).await.is_ok_and(|sent| sent.is_ok()) {
             return "the client reads too slowly".to_owned();
         }
-        tail = polled;
+        cursor = Some(next);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
