@@ -1,6 +1,6 @@
 <!-- The explorer's list: a page of rows, a log line's context, or the live tail. -->
 <script lang="ts">
-  import { query } from "../../shared/api/client";
+  import { post, query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import { isTraceId } from "../../shared/filter/filter";
   import Empty from "../../shared/page/Empty.svelte";
@@ -11,12 +11,11 @@
   import { LOGS } from "../signals";
   import { loadContext, loadPage, type Listing, type Page } from "./list";
   import RowList from "./RowList.svelte";
+  import { loadTail, type TailPage } from "./tail";
 
   let { listing, box, isLive }: { listing: Listing; box?: Box; isLive: boolean } = $props();
 
   const TAIL_INTERVAL_MS = 1_000;
-  /** The tail's cost must not depend on the page's time range. */
-  const TAIL_TIME = { last: 300 };
 
   const moment = $derived(view.get("moment"));
   /** The ID of the log line whose context is listed. Links from other pages know only a time. */
@@ -26,10 +25,16 @@
       : view.get("line") || (moment && `${moment}-0-0-0`),
   );
 
-  const wanted = $derived(
-    isLive ? { ...listing, time: TAIL_TIME, order: undefined, start: undefined } : listing,
-  );
+  const wanted = $derived(isLive ? { ...listing, time: { last: 0 }, order: undefined, start: undefined } : listing);
   const wantedKey = $derived(JSON.stringify([wanted, line]));
+
+  let tail: { key: string; page: TailPage } | undefined;
+  async function follow(own: Listing, key: string, signal: AbortSignal) {
+    const previous = tail?.key === key ? tail.page : undefined;
+    const page = await loadTail((request) => post("/v1/tail", request, signal), own, previous);
+    if (!signal.aborted) tail = { key, page };
+    return page;
+  }
 
   let polls = $state(0);
   const found = createResource(async (signal) => {
@@ -38,7 +43,9 @@
     const run = (sql: string) => query(sql, signal);
     const marks = line ? { line: line === `${moment}-0-0-0` ? "" : line, moment: Number(moment) } : {};
     const order = line ? undefined : own.order;
-    const page: Page & { newer?: string } = await (line ? loadContext(run, own, line) : loadPage(run, own));
+    if (!isLive) tail = undefined;
+    const load = () => (line ? loadContext(run, own, line) : loadPage(run, own));
+    const page: Page & { newer?: string } = await (isLive ? follow(own, key, signal) : load());
     return { ...page, key, order, marks, columns: own.columns };
   });
   $effect(() => {

@@ -75,13 +75,20 @@ export function relativeTo(keys: string[], position: string, operator: "<=" | ">
 }
 
 function listStatement(listing: Listing, limit: number, ...more: string[]): string {
-  const { signal, columns, start = "" } = listing;
+  const { keys, isDescending } = sorting(listing);
+  const start = relativeTo(keys, listing.start ?? "", isDescending ? "<=" : ">=");
+  return selectList(listing, from(listing, ...start, ...more), limit);
+}
+
+/** Selects what `page` reads. `rows` is the FROM and WHERE clauses. */
+export function selectList(listing: Listing, rows: string, limit: number): string {
+  const { signal, columns } = listing;
   const { keys, isDescending } = sorting(listing);
   // JSON would round the keys that are not times.
   const exact = keys.map((key, at) => `${key.endsWith("time") ? key : `toString(${key})`} AS key_${at}`);
   const fields = [signal.trace, ...partsOf(columns)].map((tag, at) => `${sqlOf(signal, tag)} AS field_${at}`);
   return `SELECT ${[...exact, ...fields].join(", ")}
-${from(listing, ...relativeTo(keys, start, isDescending ? "<=" : ">="), ...more)}
+${rows}
 ORDER BY ${keys.map((key) => `${key} ${isDescending ? "DESC" : "ASC"}`).join(", ")}
 LIMIT ${Math.min(limit, DOWNLOAD_ROWS_MAX)}`;
 }
@@ -96,7 +103,7 @@ ORDER BY ${keys[0]} ${isDescending ? "DESC" : "ASC"} LIMIT ${ROWS_MAX}`;
 }
 
 /** Makes a page of a result that has one row more than `limit` if there is a next page. */
-function page(listing: Listing, result: QueryResult, limit: number): Page {
+export function page(listing: Listing, result: QueryResult, limit: number): Page {
   const { signal, columns } = listing;
   const [count, tags, rows] = [sorting(listing).keys.length, partsOf(columns), cellsOf(result)];
   const entries = rows.slice(0, limit).map((cells): Entry => {

@@ -26,7 +26,7 @@ const TIMEOUT_MS = 70_000;
 /** The node ends queries after its `query.timeout`, which may be an hour. */
 const QUERY_TIMEOUT_MS = 3_600_000 + TIMEOUT_MS;
 /** All paths outside `/v1` are those of query languages. */
-const QUERY_PATH = /^\/(?!v1\/)|^\/v1\/(query|stats|profile|top|diagnosis|changes|objectives|log-patterns)\b/;
+const QUERY_PATH = /^\/(?!v1\/)|^\/v1\/(query|stats|profile|top|tail|diagnosis|changes|objectives|log-patterns)\b/;
 
 /** Runs an SQL query (see docs/sql.md). Time literals are interpreted in the browser's time zone. */
 export async function query(sql: string, signal?: AbortSignal): Promise<QueryResult> {
@@ -70,7 +70,8 @@ async function request(path: string, options: RequestInit): Promise<unknown> {
   const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
   try {
     const response = await open(path, { ...options, signal });
-    const body: unknown = path === "/v1/query/" ? parseExactly(await response.text()) : await response.json();
+    const hasRows = path === "/v1/query/" || path === "/v1/tail";
+    const body: unknown = hasRows ? parseExactly(await response.text()) : await response.json();
     partial.record(body);
     return body;
   } catch (error) {
