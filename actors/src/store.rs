@@ -16,6 +16,7 @@ mod checkpoints;
 mod client;
 mod damage;
 mod deletion;
+mod deletion_journal;
 mod erasure;
 mod fence;
 mod gaps;
@@ -48,7 +49,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use metaflow_engine::{regions::Shard, supervisor::Engine};
 use metaflow_schema::Table;
 use tokio::sync::watch;
@@ -62,6 +63,7 @@ pub use access::StoreAccess;
 pub use backup::{BackupLocation, BackupSize, Chain, Stage, StateTable};
 pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
+pub use deletion_journal::DeletionJournal;
 pub use erasure::Erasable;
 pub use fence::{FenceCondition, FencingToken};
 pub use health::Fingerprint;
@@ -173,6 +175,7 @@ struct Shared {
     resource_copies: resources::Copies,
     health: health::Health,
     checkpoints: checkpoints::Checkpoints,
+    deletions: deletion_journal::DeletionStatus,
 }
 
 impl Store {
@@ -213,6 +216,7 @@ impl Store {
                 resource_copies: resources::Copies::default(),
                 health: health::Health::default(),
                 checkpoints: checkpoints::Checkpoints::default(),
+                deletions: deletion_journal::DeletionStatus::default(),
             }),
         }
     }
@@ -329,7 +333,8 @@ impl Store {
         sql: &str,
         settings: &[(&'static str, String)],
     ) -> impl futures::Stream<Item = Result<bytes::Bytes, Error>> + use<> {
-        self.client().query(sql, settings)
+        let chunks = self.shared.deletions.ensure_readable().map(|()| self.client().query(sql, settings));
+        futures::future::ready(chunks).try_flatten_stream()
     }
 
     /// Runs an internal statement and returns its rows as strings.

@@ -138,6 +138,9 @@ impl Store {
             }
         }
         self.shared.checkpoints.seen().insert(url.clone(), latest.after(seen.as_ref()));
+        if !topology.is_mirrored() && self.server().unwrap_or_default() == *url {
+            self.shared.deletions.observe(&state);
+        }
         Ok(state)
     }
 

@@ -3,7 +3,7 @@
 //! It needs all of them, because a repair would copy the rows back from one that was left out. For the same
 //! reason, a deletion that failed half way must be repeated. A repair can also copy them from a server whose
 //! turn is still to come, so a deletion ends only when none has any. Each server then records its statements,
-//! for a mirror that later returns with an older disk (`repair::deletions`).
+//! for one that later returns with an older disk (`repair::deletions`, `deletion_journal`).
 
 use std::time::Duration;
 

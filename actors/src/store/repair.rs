@@ -21,6 +21,8 @@ use metaflow_schema::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
+pub(super) use deletions::RecordedDeletion;
+
 use super::{
     Error, Extent, Store,
     gaps::{Gap, Part, partition_around},

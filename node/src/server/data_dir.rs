@@ -98,6 +98,11 @@ impl DataDir {
         self.path.join("store-checkpoints")
     }
 
+    /// Directory with copies of the store's deletions.
+    pub(super) fn store_deletions(&self) -> PathBuf {
+        self.path.join("store-deletions")
+    }
+
     /// File with the store's servers, and what they lacked when they last responded.
     pub(super) fn store_topology(&self) -> PathBuf {
         self.path.join("store-topology")

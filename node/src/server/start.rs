@@ -12,7 +12,7 @@ use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::metadata::records::Records;
 use metaflow_actors::querier;
 use metaflow_actors::runtime::memory::Memory;
-use metaflow_actors::store::{self, Credentials, Servers, Store};
+use metaflow_actors::store::{self, Credentials, DeletionJournal, Servers, Store};
 use metaflow_engine::supervisor;
 use tokio::{net::TcpListener, task::JoinHandle};
 
@@ -303,7 +303,8 @@ async fn prepare_store(
         None
     };
     log_broken_parts(store).await;
-    Ok(task.into_iter().chain([tokio::spawn(checkpoints)]).collect())
+    let deletions = DeletionJournal::new(store.clone(), dir.store_deletions()).start().await;
+    Ok(task.into_iter().chain([tokio::spawn(checkpoints), tokio::spawn(deletions)]).collect())
 }
 
 impl StartedNode {

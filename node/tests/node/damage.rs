@@ -2,7 +2,9 @@
 
 use std::{fs, path::Path};
 
+use metaflow_testkit::eventually;
 use metaflow_wire::seq;
+use serde_json::json;
 
 use crate::{
     agents::now,
@@ -74,6 +76,39 @@ async fn an_older_disk_and_a_deleted_table_directory_make_results_partial() {
 
     fs::remove_dir_all(store.join("data/data/flow_log/l7_flow_log").canonicalize().unwrap()).unwrap();
     check("the store has lost files of flow_log.l7_flow_log", 0, 2).await;
+}
+
+#[tokio::test]
+async fn an_older_disk_brings_no_deleted_rows_back() {
+    const BODIES: &str = "SELECT body FROM logs WHERE time > now() - 3600 AND body LIKE '%by %'";
+    let dir = tempfile::tempdir().unwrap();
+    let (store, copy) = (dir.path().join("data/store"), dir.path().join("copy"));
+    let node = Node::start(dir.path()).await;
+    let time = format!("{}000000000", now() - 100);
+    let stream = json!({ "stream": { "a": "b" }, "values": [[time, "by ann"], [time, "by bob"]] });
+    assert_eq!(node.push("/loki/api/v1/push", &json!({ "streams": [stream] })).await.0, 204);
+    node.expect_rows(&format!("{BODIES} ORDER BY 1"), json!([["by ann"], ["by bob"]])).await;
+    node.terminate().await;
+    let copied = tokio::process::Command::new("cp").arg("-a").args([&store, &copy]).status().await;
+    assert!(copied.unwrap().success());
+
+    let node = Node::start(dir.path()).await;
+    assert_eq!(node.ctl(&["delete", "logs", "--where", "body = 'by ann'", "--since", "1h"]).await.0, Some(0));
+    let journal = eventually("the deletion to be copied", async || {
+        let files = fs::read_dir(dir.path().join("data/store-deletions")).unwrap();
+        let mut paths = files.map(|file| file.unwrap().path());
+        let path = paths.find(|path| path.extension().is_some_and(|it| it != "new"));
+        path.ok_or("there is no copy")
+    })
+    .await;
+    assert!(!fs::read_to_string(journal).unwrap().contains("by ann"));
+    node.terminate().await;
+
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(copy, &store).unwrap();
+    let node = Node::start(dir.path()).await;
+    assert_eq!(node.sql("", BODIES).await.rows(), [["by bob"]]);
+    assert_eq!(node.page("/v1/losses").await.body.as_array().unwrap().len(), 1);
 }
 
 #[tokio::test]

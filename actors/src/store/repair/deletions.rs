@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use metaflow_schema::ddl::{DELETED_KEYS, SERVER_RECORDS};
+use serde::{Deserialize, Serialize};
 
 use crate::store::{
     Error, Store, number, row,
@@ -17,6 +18,15 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// A day less than [`DELETED_KEYS`] keeps its rows.
 const KEYS_SECONDS: u32 = 6 * 86_400;
 
+/// A deletion that a server has run.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::store) struct RecordedDeletion {
+    statements: Vec<String>,
+    time_ms: u64,
+    /// Whether its keys had not expired when it was read.
+    pub(in crate::store) has_keys: bool,
+}
+
 impl Store {
     /// Records that this server has run the statements of a deletion, which must be idempotent and may
     /// depend only on its keys.
@@ -25,7 +35,9 @@ impl Store {
         id: u64,
         statements: &[String],
     ) -> Result<(), Error> {
-        self.write_deletion(id, statements, None).await
+        self.write_deletion(id, statements, None).await?;
+        self.shared.deletions.note_deletion();
+        Ok(())
     }
 
     /// With the checkpoint, every node that has probed the server finds a disk from before.
@@ -50,34 +62,50 @@ impl Store {
         Ok(())
     }
 
-    async fn deletions(&self) -> Result<BTreeSet<u64>, Error> {
+    pub(in crate::store) async fn deletions(&self) -> Result<BTreeSet<u64>, Error> {
         let sql = format!("SELECT key FROM {SERVER_RECORDS} WHERE kind = 'deletion'");
         self.rows(&sql).await?.concat().iter().map(|id| number(id)).collect()
     }
 
-    async fn repeat_deletion(&self, url: &String, from: &String, id: u64) -> Result<(), Error> {
+    pub(in crate::store) async fn recorded_deletion(&self, id: u64) -> Result<RecordedDeletion, Error> {
         let sql = format!(
             "SELECT value, version, version > (toUInt64(now()) - {KEYS_SECONDS}) * 1000 \
              FROM {SERVER_RECORDS} WHERE kind = 'deletion' AND key = '{id}'"
         );
-        let [value, version, has_keys] = row(self.at(from).rows(&sql).await?.pop().unwrap_or_default())?;
-        let statements: Vec<String> = serde_json::from_str(&value)
+        let [value, version, has_keys] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        let statements = serde_json::from_str(&value)
             .map_err(|error| Error::Unknown(format!("a server has an invalid deletion: {error}")))?;
+        Ok(RecordedDeletion { statements, time_ms: number(&version)?, has_keys: has_keys == "1" })
+    }
+
+    /// Runs and records a deletion whose keys this server has been given.
+    pub(in crate::store) async fn rerun_deletion(
+        &self,
+        id: u64,
+        deletion: &RecordedDeletion,
+    ) -> Result<(), Error> {
+        for sql in &deletion.statements {
+            self.execute_within(sql, &[("mutations_sync", "1".to_owned())], STATEMENT_TIMEOUT).await?;
+        }
+        self.write_deletion(id, &deletion.statements, Some(deletion.time_ms)).await
+    }
+
+    async fn repeat_deletion(&self, url: &String, from: &String, id: u64) -> Result<(), Error> {
+        let deletion = self.at(from).recorded_deletion(id).await?;
         let (topology, target) = (self.topology(), self.at(url));
-        let state = topology.servers.get(url).and_then(|server| server.state.as_ref());
-        if has_keys == "1" {
+        if deletion.has_keys {
             let keys = self.theirs(from, DELETED_KEYS);
             let sql = format!("INSERT INTO {DELETED_KEYS} SELECT * FROM {keys} WHERE deletion = {id}");
             target.insert_copy(&sql, &[]).await?;
-            for sql in &statements {
-                target.execute_within(sql, &[("mutations_sync", "1".to_owned())], STATEMENT_TIMEOUT).await?;
-            }
-        } else if state.is_some_and(|it| it.history.epoch > 0) {
-            // In its first epoch, it is new and has never had the rows.
+            return target.rerun_deletion(id, &deletion).await;
+        }
+        let state = topology.servers.get(url).and_then(|server| server.state.as_ref());
+        // In its first epoch, it is new and has never had the rows.
+        if state.is_some_and(|it| it.history.epoch > 0) {
             return Err(Error::Setup(format!(
                 "{url} has rows that were deleted too long ago to be found again: empty its directory"
             )));
         }
-        target.write_deletion(id, &statements, Some(number(&version)?)).await
+        target.write_deletion(id, &deletion.statements, Some(deletion.time_ms)).await
     }
 }
