@@ -276,6 +276,11 @@ impl Controller {
         self.mailbox.send(Msg::Disconnected(agent_id, connection));
     }
 
+    /// Has the IDs of running processes looked up again, if any tag values were erased.
+    pub fn renew_erased_ids(&self) {
+        self.mailbox.send(Msg::ExpireInventory);
+    }
+
     /// Replaces the operator overrides.
     pub async fn set_overrides(&self, overrides: Overrides) -> Result<(), Error> {
         self.overrides.store(Arc::new(overrides));
@@ -315,7 +320,8 @@ struct Core {
     overrides: SharedOverrides,
     vpc_id: u32,
     /// The epoch in which all tag values held here were last marked as used; see `metaflow_schema::epochs`.
-    epoch: u32,
+    /// With the number of erased IDs at that time.
+    epoch: (u32, usize),
     opened: Instant,
     published: Instant,
     publish_duration: Duration,
@@ -325,7 +331,7 @@ impl Core {
     fn open(config: Config, disk: Disk, known: Shared) -> Result<Self, Error> {
         let Shared { dictionary, snapshot, resources, overrides, assignments } = known;
         let vpc_id = dictionary.id(Kind::Vpc, &config.vpc)?;
-        let (agents, epoch) = (persist::load(&disk, config.agents_max)?, dictionary.epoch());
+        let (agents, epoch) = (persist::load(&disk, config.agents_max)?, (dictionary.epoch(), 0));
         let mut core = Self {
             config,
             disk,
@@ -466,7 +472,7 @@ impl Core {
     /// Drops the inventory of some long-inactive agents. Returns whether there may be more.
     fn expire_inventory(&mut self, now: Instant) -> Result<bool, Error> {
         // IDs that are looked up before the dictionary has entered an epoch are not marked as used in it.
-        let epoch = self.dictionary.epoch();
+        let epoch = (self.dictionary.epoch(), self.dictionary.erased_count());
         if self.epoch != epoch {
             self.agents.mark_all_changed();
             self.apply_overrides()?;

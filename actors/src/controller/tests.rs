@@ -392,6 +392,11 @@ async fn inactive_agents_lose_inventory_but_stay_listed() {
         service(&core.snapshot.load(), &names, agents[0])
     };
     assert_eq!(service(&mut core).as_deref(), Some("nginx"));
+    let ids = [Kind::Process, Kind::Unit].map(|kind| names.lookup(kind, "nginx").map(|id| (kind, id)));
+    names.forget(&Vec::from_iter(ids.into_iter().flatten())).unwrap();
+    assert_eq!(names.lookup(Kind::Process, "nginx"), None);
+    core.expire_inventory(now).unwrap();
+    assert_eq!(service(&mut core).as_deref(), Some("nginx"), "a running process gets a new ID");
     let processes =
         |core: &Core| core.agents.list(0, now).iter().map(|agent| agent.processes).collect::<Vec<_>>();
     let then = now + config.inventory_ttl;

@@ -1,7 +1,12 @@
 //! Erases tag values and span names from the store. See [`metaflow_query::deletion::Erasure`].
 
 use metaflow_query::deletion::{ERASED, Erasure, SPAN_METRICS, SPAN_NAME_KEY};
-use metaflow_schema::{ddl::RESOURCES, enums::Kind, names::DICTIONARY};
+use metaflow_schema::{
+    ddl::{RESOURCES, SHARED_NAMES},
+    enums::Kind,
+    names::DICTIONARY,
+};
+use tokio::sync::watch;
 
 use super::{
     Error, Store, client,
@@ -20,12 +25,20 @@ const STATEMENT_VALUES: usize = 5_000;
 pub struct Erasable {
     pub ids: Vec<(Kind, u32)>,
     pub span_names: Vec<u64>,
+    pub quotes: Vec<String>,
+}
+
+impl Erasable {
+    pub fn count(&self) -> usize {
+        self.ids.len() + self.span_names.len() + self.quotes.len()
+    }
 }
 
 impl Store {
     /// Runs the queries of an erasure on all shards.
-    pub async fn find_erasable(&self, Erasure { ids, span_names }: &Erasure) -> Result<Erasable, Error> {
-        let read = async |sql: &Option<String>| {
+    pub async fn find_erasable(&self, erasure: &Erasure) -> Result<Erasable, Error> {
+        let Erasure { ids, span_names, quotes } = erasure;
+        let read = async |sql: Option<&String>| {
             let Some(sql) = sql else { return Ok(vec![]) };
             let missing = MissingShards::default();
             let sql = self.across_shards(&missing)(sql);
@@ -33,13 +46,16 @@ impl Store {
             client::parse_rows(self.execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await?)
         };
         let mut found = Erasable::default();
-        for cells in read(ids).await? {
+        for cells in read(ids.as_ref()).await? {
             let [kind, id] = row(cells)?;
             let (kind, id) = (Kind::from_number(number(&kind)?), number(&id)?);
             found.ids.extend(kind.map(|kind| (kind, id)));
         }
-        for cells in read(span_names).await? {
+        for cells in read(span_names.as_ref()).await? {
             found.span_names.push(number(&cells.concat())?);
+        }
+        for sql in quotes {
+            found.quotes.extend(read(Some(sql)).await?.concat());
         }
         Ok(found)
     }
@@ -49,7 +65,11 @@ impl Store {
         let mut values = vec![];
         for ids in ids.chunks(STATEMENT_VALUES) {
             let missing = MissingShards::default();
-            let sql = format!("SELECT DISTINCT name FROM {DICTIONARY} WHERE {}", not_erased(ids));
+            let keys = format!("SELECT kind, name FROM {DICTIONARY} WHERE {}", not_erased(ids));
+            let sql = format!(
+                "WITH entries AS ({keys}) SELECT name FROM entries UNION DISTINCT \
+                 SELECT name FROM {RESOURCES} WHERE (kind, key) IN (SELECT * FROM entries) AND name != ''"
+            );
             let sql = self.across_shards(&missing)(&sql);
             missing.ensure_empty()?;
             let body = self.execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await?;
@@ -59,7 +79,7 @@ impl Store {
     }
 
     /// Erases values from every server of every shard. The metrics of a span name are deleted with it.
-    pub async fn erase(&self, Erasable { ids, span_names }: &Erasable) -> Result<(), Error> {
+    pub async fn erase(&self, Erasable { ids, span_names, quotes: _ }: &Erasable) -> Result<(), Error> {
         let topology = self.topology();
         let servers = match topology.servers.len() {
             0 | 1 => vec![self.clone()],
@@ -92,14 +112,22 @@ impl Store {
         Ok(())
     }
 
+    /// Notifies when erased values may be back, because the shard's only server has lost what it had.
+    pub fn watch_deletions(&self) -> watch::Receiver<(String, u64)> {
+        self.shared.deletions.subscribe()
+    }
+
     /// The IDs stay, because metrics still refer to them.
     async fn rename_entries(&self, ids: &[(Kind, u32)]) -> Result<(), Error> {
         for ids in ids.chunks(STATEMENT_VALUES) {
             let named = not_erased(ids);
             if !self.rows(&format!("SELECT 1 FROM {DICTIONARY} WHERE {named} LIMIT 1")).await?.is_empty() {
-                if ids.iter().any(|(kind, _)| *kind == Kind::AppService) {
+                if ids.iter().any(|(kind, _)| *kind == Kind::AppService || kind.has_keys()) {
                     let keys = format!("SELECT kind, name FROM {DICTIONARY} WHERE {named}");
                     self.mutate(&format!("ALTER TABLE {RESOURCES} DELETE WHERE (kind, key) IN ({keys})"))
+                        .await?;
+                    let names = format!("SELECT name FROM {RESOURCES}");
+                    self.mutate(&format!("ALTER TABLE {SHARED_NAMES} DELETE WHERE name NOT IN ({names})"))
                         .await?;
                 }
                 self.mutate(&format!("ALTER TABLE {DICTIONARY} UPDATE name = '{ERASED}' WHERE {named}"))

@@ -12,6 +12,7 @@ mod counting;
 mod crash;
 mod decoding;
 mod diagnosis;
+mod erasure;
 mod fairness;
 mod fence;
 mod indexes;

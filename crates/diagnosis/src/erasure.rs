@@ -1,12 +1,24 @@
-//! Removes a tag value that an operator has deleted, such as an endpoint, from the text of the history.
+//! Removes what an operator has deleted, such as an endpoint or a log line, from the text of the history.
 
 use form_urlencoded::byte_serialize;
-use metaflow_api::diagnosis::Finding;
+use metaflow_api::diagnosis::{Cause, Finding};
 use metaflow_api::incidents::{AlertEvent, Incident};
 use metaflow_query::deletion::ERASED;
 
 use crate::incident::Record;
 use crate::text::code;
+
+/// The observed strings in an incident, such as log lines, errors and statements. Some may repeat.
+pub fn quotes(incident: &Incident) -> impl Iterator<Item = &str> {
+    let Finding { summary, subject, cause, evidence, .. } = &incident.finding;
+    let sentences = (evidence.iter().map(|evidence| &evidence.text))
+        .chain(incident.updates.iter().map(|update| &update.summary))
+        .chain(incident.alerts.iter().map(|alert| &alert.summary))
+        .chain([summary]);
+    let subject = matches!(cause, Cause::Error | Cause::Command).then_some(subject.as_str());
+    let quotes = sentences.flat_map(|sentence| sentence.split('`').skip(1).step_by(2)).chain(subject);
+    quotes.filter(|quote| !quote.is_empty() && *quote != ERASED)
+}
 
 /// A deleted value, in the forms in which incidents have it.
 pub struct Erased {
@@ -24,10 +36,12 @@ impl Erased {
         let Incident { finding, impact, updates, alerts, .. } = &mut record.incident;
         let Finding { summary, subject, evidence, added_time, .. } = finding;
         for evidence in evidence {
+            // Its link may search for a part of the value.
+            let is_quoted = evidence.text.contains(&self.in_sentence);
             self.remove_from_sentence(&mut evidence.text);
             evidence.chart.iter_mut().for_each(|chart| self.remove_from_sentence(&mut chart.name));
             if let Some(query) = evidence.link.find('?')
-                && evidence.link[query..].contains(&self.in_link)
+                && (is_quoted || evidence.link[query..].contains(&self.in_link))
             {
                 evidence.link.truncate(query);
             }

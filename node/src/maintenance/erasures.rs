@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use metaflow_actors::controller::Controller;
 use metaflow_actors::metadata::dictionary::{Dictionary, erased_ids};
 use metaflow_actors::store::Store;
 use tokio::time::{sleep, timeout};
@@ -12,13 +13,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Runs until aborted.
-pub(crate) async fn follow(dictionary: Dictionary, store: Store) {
+pub(crate) async fn follow(dictionary: Dictionary, controller: Controller, store: Store) {
     let mut settings = dictionary.records().settings();
+    let mut deletions = store.watch_deletions();
     loop {
         let ids = erased_ids(&settings.borrow_and_update());
         let apply = async {
             let (dictionary, own) = (dictionary.clone(), ids.clone());
             tokio::task::spawn_blocking(move || dictionary.forget(&own)).await??;
+            controller.renew_erased_ids();
             anyhow::Ok(store.keep_erased(&ids).await?)
         };
         if let Err(error) = apply.await {
@@ -29,6 +32,9 @@ pub(crate) async fn follow(dictionary: Dictionary, store: Store) {
                 sleep(PAUSE).await;
             }
         };
-        timeout(CHECK_INTERVAL, more).await.ok();
+        tokio::select! {
+            _ = timeout(CHECK_INTERVAL, more) => {}
+            Ok(()) = deletions.changed() => {}
+        }
     }
 }

@@ -111,7 +111,7 @@ impl Pipeline {
             tokio::spawn(resources),
             tokio::spawn(resources::follow(controller.clone(), store.clone())),
             tokio::spawn(run_gc_loop(dictionary.clone(), store.clone())),
-            tokio::spawn(erasures::follow(dictionary.clone(), store.clone())),
+            tokio::spawn(erasures::follow(dictionary.clone(), controller.clone(), store.clone())),
         ];
         let labeler = labeler_config(config, &store);
         let writer = writer::Config { routes: routes.into(), ..writer };

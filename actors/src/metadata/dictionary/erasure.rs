@@ -39,6 +39,13 @@ impl Dictionary {
         self.records().update_settings(|_| Ok(ids.chunks(SETTING_IDS).map(write).collect()))
     }
 
+    /// When this grows, whoever holds IDs must look them up again.
+    pub fn erased_count(&self) -> usize {
+        // Waits for `forget`, before whose end a lookup could still return an erased ID.
+        let _allocator = self.inner.allocator.lock().unwrap_or_else(PoisonError::into_inner);
+        self.inner.erased.lock().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
     /// Removes the values of these IDs from memory and from the disk's files. Blocks on disk I/O.
     pub fn forget(&self, ids: &[(Kind, u32)]) -> Result<(), Error> {
         let allocator = self.inner.allocator.lock().unwrap_or_else(PoisonError::into_inner);

@@ -117,6 +117,7 @@ fn a_deleted_endpoint_leaves_its_incident() {
     timeline.run(30, |_| 5.0, |it| if it.is_rare && it.minute >= ONSET { None } else { around(20.0, it) });
     let stored = |timeline: &Timeline| serde_json::to_string(&timeline.records).unwrap();
     assert!(stored(&timeline).contains("`/rare`"), "{}", stored(&timeline));
+    assert!(crate::erasure::quotes(timeline.incidents()[0]).any(|quote| quote == "/rare"));
     let erased = Erased::new("/rare".to_owned());
     timeline.records.values_mut().for_each(|record| erased.remove_from_incident(record));
     let text = stored(&timeline);

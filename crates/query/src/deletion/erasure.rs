@@ -1,25 +1,34 @@
-//! Finds the tag values and span names that must go with deleted rows, which metrics would keep showing.
+//! Finds the tag values, span names and quotes that must go with deleted rows, which metrics and incidents
+//! would keep showing.
 
 use std::ops::Range;
 
 use metaflow_schema::{
     Role, TABLES, Table,
+    ddl::RESOURCES,
     enums::Kind,
+    epochs::collectable_kinds,
     names::DICTIONARY,
     service::SEPARATOR,
-    tables::{L7_FLOW_LOG, SPAN_METRICS_1M, SPAN_METRICS_1S, SPANS},
+    tables::{L7_FLOW_LOG, LOGS, SPAN_METRICS_1M, SPAN_METRICS_1S, SPANS},
 };
 
 use super::{Deletion, Target};
 use crate::render::{Sql, text};
+use crate::rollup::within;
 
 /// What an erased ID is displayed as.
 pub const ERASED: &str = "(deleted)";
 /// The kinds whose values are parts of requests.
 const KINDS: [Kind; 5] =
     [Kind::Endpoint, Kind::RequestDomain, Kind::RequestType, Kind::UserAgent, Kind::Version];
-/// The kinds whose values senders choose, such as a topic or an outside host. They are erased only by name.
-const REPORTED_KINDS: [Kind; 2] = [Kind::AppService, Kind::AppInstance];
+/// The kinds whose values programs choose, such as a topic or an outside host. They are erased only by name.
+const REPORTED_KINDS: [Kind; 4] = [Kind::AppService, Kind::AppInstance, Kind::Process, Kind::Unit];
+/// The columns that incidents quote.
+static QUOTED: [(&Table, &str); 2] =
+    [(&LOGS, "body"), (&L7_FLOW_LOG, "concat(response_exception, ' ', request_resource)")];
+/// ClickHouse searches for at most 255 strings at once.
+const STATEMENT_QUOTES: usize = 200;
 /// The tables that have span names as text, in their sort keys.
 pub static SPAN_METRICS: [&Table; 2] = [&SPAN_METRICS_1S, &SPAN_METRICS_1M];
 /// An expression that identifies a span name without repeating it.
@@ -34,24 +43,32 @@ pub struct Erasure {
     pub ids: Option<String>,
     /// For values of [`SPAN_NAME_KEY`].
     pub span_names: Option<String>,
+    /// For some of the texts that incidents quote.
+    pub quotes: Vec<String>,
 }
 
 impl Erasure {
     /// The values that only the deleted rows have, and no metrics outside their range.
-    pub fn of_rows(deletion: &Deletion, seconds: &Range<u32>) -> Self {
+    pub fn of_rows(deletion: &Deletion, seconds: &Range<u32>, quotes: &[String]) -> Self {
         let deleted = |table: &Table| {
             let Target { key, condition, .. } =
                 deletion.targets.iter().find(|target| std::ptr::eq(target.table, table))?;
             Some(format!("{condition} AND {key} IN (SELECT * FROM ({}))", deletion.keys))
         };
+        let quoted = QUOTED.iter().filter_map(|(table, column)| Some((table, column, deleted(table)?)));
+        let quotes = quoted.flat_map(|(table, column, deleted)| {
+            let chunks = quotes.chunks(STATEMENT_QUOTES);
+            chunks.map(move |quotes| unused_quotes(table, column, &deleted, seconds, quotes))
+        });
         Self {
+            quotes: quotes.collect(),
             ids: deleted(&L7_FLOW_LOG).map(|deleted| unused_ids(&deleted, seconds)),
             span_names: deleted(&SPANS).map(|deleted| unused_span_names(&deleted, seconds)),
         }
     }
 
     /// The values that match a `LIKE` pattern, whatever has them.
-    pub fn like(pattern: &str) -> Self {
+    pub fn like(pattern: &str, quotes: &[String]) -> Self {
         let pattern = text(&Sql::text(pattern));
         let spans = SPAN_METRICS.map(|table| {
             format!("SELECT {SPAN_NAME_KEY} FROM {} WHERE span_name LIKE {pattern}", name(table))
@@ -60,8 +77,27 @@ impl Erasure {
         let parts = format!("splitByChar({}, name)", text(&Sql::text(SEPARATOR)));
         let is_named = format!("(name LIKE {pattern} OR arrayExists(part -> part LIKE {pattern}, {parts}))");
         let entries = entries(&[&KINDS[..], &REPORTED_KINDS].concat());
+        // A resource that still exists would be reported again.
+        let ended = format!(
+            "SELECT kind, key FROM {RESOURCES} GROUP BY kind, key \
+             HAVING argMax(until, version) > 0 AND max(name LIKE {pattern})"
+        );
+        let ended = format!(
+            "SELECT kind, id FROM {DICTIONARY} WHERE kind IN ({}) AND (kind, name) IN ({ended})",
+            collectable_kinds()
+        );
+        let matching = |quotes| {
+            let quotes = array(quotes);
+            format!(
+                "SELECT arrayJoin({quotes}) AS quote WHERE quote LIKE {pattern} AND {}",
+                is_no_name(&quotes)
+            )
+        };
         Self {
-            ids: Some(format!("SELECT DISTINCT kind, id FROM {entries} AND {is_named}")),
+            quotes: quotes.chunks(STATEMENT_QUOTES).map(matching).collect(),
+            ids: Some(format!(
+                "SELECT DISTINCT * FROM (SELECT kind, id FROM {entries} AND {is_named} UNION ALL {ended})"
+            )),
             span_names: Some(format!("SELECT DISTINCT * FROM ({})", spans.join(" UNION ALL "))),
         }
     }
@@ -103,6 +139,44 @@ fn unused_span_names(deleted: &str, seconds: &Range<u32>) -> String {
         "SELECT value FROM ({}) GROUP BY value HAVING sum(deleted) > 0 AND sum(deleted) >= sum(stored)",
         counts.join(" UNION ALL ")
     )
+}
+
+/// The quotes that only deleted rows of the range have.
+fn unused_quotes(
+    table: &Table,
+    column: &str,
+    deleted: &str,
+    seconds: &Range<u32>,
+    quotes: &[String],
+) -> String {
+    let parts = array(&Vec::from_iter(quotes.iter().map(|quote| verbatim(quote).to_owned())));
+    let quotes = array(quotes);
+    // An incident shows a backtick as an apostrophe, and a tab as a space.
+    let shown = format!(r"replaceAll(replaceAll({column}, '`', '\''), '\t', ' ')");
+    format!(
+        "SELECT quote FROM (SELECT {deleted} AS is_deleted, \
+         arrayFilter((whole, part) -> position({shown}, part) > 0, {quotes}, {parts}) AS found FROM {} \
+         WHERE {} AND multiSearchAny({shown}, {parts})) ARRAY JOIN found AS quote \
+         GROUP BY quote HAVING min(is_deleted) AND {}",
+        name(table),
+        within(seconds),
+        is_no_name(&quotes)
+    )
+}
+
+/// A quote without the status code that may precede it, and without the mark of its truncation.
+fn verbatim(quote: &str) -> &str {
+    let message = quote.split_once(' ').filter(|(code, _)| code.parse::<i64>().is_ok());
+    message.map_or(quote, |(_, message)| message).trim_end_matches('…')
+}
+
+/// A condition that `quote`, which is one of `quotes`, is not a tag value. Those are found by their IDs.
+fn is_no_name(quotes: &str) -> String {
+    format!("quote NOT IN (SELECT name FROM {DICTIONARY} WHERE name IN {quotes})")
+}
+
+fn array(values: &[String]) -> String {
+    format!("[{}]", Vec::from_iter(values.iter().map(|value| text(&Sql::text(value)))).join(", "))
 }
 
 const DELETED: &str = "count() AS deleted, toUInt64(0) AS stored";

@@ -1,5 +1,7 @@
 //! Deletes rows on request. See [`metaflow_query::deletion`].
 
+use std::{collections::BTreeSet, ops::RangeInclusive};
+
 use axum::{
     Json, Router,
     extract::{State, rejection::JsonRejection},
@@ -10,6 +12,7 @@ use axum::{
 use metaflow_actors::store::{Erasable, Error, Store};
 use metaflow_api::stores::{DeleteRows, Deleted, TAG_VALUES};
 use metaflow_api::{OptStatus, endpoints as v1};
+use metaflow_diagnosis::erasure;
 use metaflow_query::{
     Request,
     deletion::{Deletion, ERASED, Erasure},
@@ -25,6 +28,8 @@ use crate::{clock, inspect};
 const REMAINS: &str = "metrics that were derived from them and backups are kept";
 /// Edges are joined from single spans wherever no rollup has them yet.
 const EDGES: &str = "; but for services without an agent, application_map may no longer count these requests";
+/// An incident can quote a command that ran shortly before its start.
+const QUOTED_SECONDS: u32 = 600;
 
 pub(crate) fn routes() -> Router<Services> {
     Router::new().route(v1::DELETE_ROWS.path, post(delete))
@@ -40,13 +45,14 @@ async fn delete(
     if signal == TAG_VALUES {
         let pattern = filter.ok_or_else(|| invalid("tag values need a LIKE pattern as the filter"))?;
         let unstored = store_accepted(&services).await?;
-        let values = find(&store, &Erasure::like(&pattern)).await?;
+        let quotes = quotes(&fleet, 0..=u32::MAX).await?;
+        let values = find(&store, &Erasure::like(&pattern, &quotes)).await?;
         if !dry_run {
             erase(&store, &fleet, &values).await?;
             let forgotten = inspect::forget_deleted(&services.inspector, vec![]).await;
             forgotten.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
         }
-        let matches = (values.ids.len() + values.span_names.len()) as u64;
+        let matches = values.count() as u64;
         let note = format!(
             "rows show them as {ERASED}, and backups are kept; the text of requests and spans stays until \
              you delete those{unstored}"
@@ -64,8 +70,9 @@ async fn delete(
     let unstored = store_accepted(&services).await?;
     let matches = store.count_matches(&deletion).await;
     let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
-    let erasure = if matches > 0 { Erasure::of_rows(&deletion, &(start..end)) } else { Erasure::default() };
-    let values = find(&store, &erasure).await?;
+    let quotes = quotes(&fleet, start..=end.saturating_add(QUOTED_SECONDS)).await?;
+    let erasure = (matches > 0).then(|| Erasure::of_rows(&deletion, &(start..end), &quotes));
+    let values = find(&store, &erasure.unwrap_or_default()).await?;
     // Even without matches, because the server that was counted may be the one that an earlier attempt
     // reached.
     let result = if dry_run { store.check_deletion(&deletion) } else { store.delete_rows(&deletion).await };
@@ -78,7 +85,7 @@ async fn delete(
     let unit = if signal == "samples" { "series" } else { "rows" };
     let edges = if matches!(signal.as_str(), "spans" | "requests") { EDGES } else { "" };
     let mut note = [REMAINS, edges, &unstored].concat();
-    if let count @ 1.. = values.ids.len() + values.span_names.len() {
+    if let count @ 1.. = values.count() {
         let verb = if dry_run { "would be" } else { "are" };
         note += &format!("; {count} tag values that nothing else has, such as endpoints, {verb} erased");
     }
@@ -106,17 +113,29 @@ async fn store_accepted(services: &Services) -> Result<String, Response> {
     Ok(format!("; {names} may hold rows that are not stored yet, so repeat the deletion later"))
 }
 
+/// What the incidents of this time quote.
+async fn quotes(fleet: &Fleet, time: RangeInclusive<u32>) -> Result<Vec<String>, Response> {
+    let read = History::of(fleet).run(move |history| {
+        let mut quotes = BTreeSet::new();
+        for record in history.incidents(&time) {
+            quotes.extend(erasure::quotes(&record?.incident).map(str::to_owned));
+        }
+        Ok(Vec::from_iter(quotes))
+    });
+    read.await.map_err(|error| server_error(&format!("nothing was deleted: {error}")))
+}
+
 async fn find(store: &Store, erasure: &Erasure) -> Result<Erasable, Response> {
     store.find_erasable(erasure).await.map_err(|error| server_error(&format!("nothing was deleted: {error}")))
 }
 
 /// The nodes come first, so that none writes a value to the store again.
 async fn erase(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Response> {
-    if values.ids.is_empty() && values.span_names.is_empty() {
+    if values.count() == 0 {
         return Ok(());
     }
     let erase = async {
-        let names = store.values_of(&values.ids).await?;
+        let names = [store.values_of(&values.ids).await?, values.quotes.clone()].concat();
         let edited = History::of(fleet).run(move |history| history.erase(names)).await;
         fleet.peers.broadcast(edited.map_err(anyhow::Error::msg)?).await;
         let (dictionary, ids) = (fleet.dictionary.clone(), values.ids.clone());
