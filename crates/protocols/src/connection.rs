@@ -4,6 +4,7 @@ mod detect;
 mod open_request;
 mod pending;
 mod templates;
+mod unframed;
 
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use self::detect::{Detected, DetectionResult, Detector};
 pub use self::detect::{DetectionRetry, proxy_header};
 pub use self::open_request::ConnectionClose;
 use self::pending::PendingRequests;
+use self::unframed::Unframed;
 use super::{BoxedRequestRecord, Config, Direction, Segment, Transport, catch_panic, redact};
 use crate::parser::{Context, Message, Parser, Progress};
 use crate::{HeaderField, Registry, UnparsedTraffic, plugin, unread};
@@ -80,6 +82,7 @@ struct ActiveParser {
     is_confirmed: bool,
     /// Until the protocol is confirmed: segments since the parser first lost sync.
     suspect_segments: u8,
+    unframed: Option<Unframed>,
 }
 
 /// If a parser has lost sync and matches no request with a response within this many segments, the protocol
@@ -141,7 +144,13 @@ impl ConnectionParser {
     /// Whether a request is incomplete or awaiting its response.
     pub fn is_open(&self) -> bool {
         matches!(&self.state, State::Parsing(parsing)
-            if parsing.pending.is_open() || parsing.parser.is_mid_request())
+            if parsing.pending.is_open() && parsing.unframed.is_none() || parsing.parser.is_mid_request())
+    }
+
+    /// A copy of the request whose response may be over, but is only partly captured and still followed.
+    pub fn unframed_request(&mut self) -> Option<BoxedRequestRecord> {
+        let State::Parsing(parsing) = &mut self.state else { return None };
+        parsing.unframed.and_then(|_| parsing.pending.sole_response()).map(|record| Box::new(record.clone()))
     }
 
     /// Whether more than one request is awaiting its response.
@@ -233,7 +242,9 @@ impl ConnectionParser {
     pub fn expire(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
         self.isolate(|this| {
             if let State::Parsing(parsing) = &mut this.state {
-                parsing.pending.expire(now_us, parsing.parser.sees_end_of_response(), out);
+                parsing.expire_unframed(now_us, out);
+                let sees_end = parsing.sees_end_of_response();
+                parsing.pending.expire(now_us, sees_end, out);
             }
         });
     }
@@ -322,6 +333,7 @@ impl ConnectionParser {
             messages: Vec::new(),
             is_confirmed: false,
             suspect_segments: 0,
+            unframed: None,
         };
         self.protocol = number;
         self.losses.unrecognized = 0;
@@ -349,10 +361,14 @@ impl ConnectionParser {
         let is_turn = before != Some(direction) || !self.is_two_way;
         let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
         let segment_of_parser = Segment { direction, is_turn, ..*segment };
+        if direction == Direction::ToServer {
+            parsing.end_unframed(out);
+        }
         let progress = parsing.parser.parse(&ctx, &segment_of_parser, &mut parsing.messages);
         parsing.pair(&self.config, out);
         if direction == Direction::ToClient {
             parsing.pending.server_sent(segment.timestamp);
+            parsing.follow_unframed(&self.config, segment, out);
         }
         let progress = match progress {
             Progress::SwitchProtocol { protocol, .. }
@@ -407,7 +423,7 @@ impl ActiveParser {
     fn mark_truncated_responses(&mut self, ending: Option<ConnectionClose>) {
         let is_by_server =
             matches!(ending, Some(ConnectionClose { by: Direction::ToClient, is_all_seen: true, .. }));
-        if is_by_server && self.parser.sees_end_of_response() {
+        if is_by_server && self.sees_end_of_response() {
             self.pending.mark_truncated();
         }
     }
@@ -424,7 +440,13 @@ impl ActiveParser {
         let before = out.len();
         self.suspect_segments = self.suspect_segments.saturating_add(u8::from(self.suspect_segments > 0));
         for message in &mut self.messages {
-            if matches!(message, Message::Lost | Message::LostResponses) && !self.is_confirmed {
+            if matches!(message, Message::LostMidResponse) && self.pending.sole_response().is_some() {
+                self.unframed = Some(Unframed::Unfinished);
+                continue;
+            }
+            let is_loss =
+                matches!(message, Message::Lost | Message::LostResponses | Message::LostMidResponse);
+            if is_loss && !self.is_confirmed {
                 self.suspect_segments = self.suspect_segments.max(1);
             }
             redact::message(config, message);

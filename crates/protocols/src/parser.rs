@@ -210,6 +210,11 @@ pub(crate) trait Parser: Send {
         false
     }
 
+    /// After [`Message::LostMidResponse`], the response's outcome if these bytes can be its last.
+    fn outcome_if_end(&self, _config: &Config, _last_bytes: &[u8]) -> Option<Outcome> {
+        Some(Outcome::NORMAL)
+    }
+
     /// Resumes after entire requests and responses were not captured. Returns true if the parser keeps state
     /// that later requests need, such as prepared statements; otherwise it is replaced by a new parser.
     fn resume_after_gap(&mut self) -> bool {
@@ -257,6 +262,8 @@ pub(crate) enum Message {
     Lost,
     /// Like `Lost`, for bytes from the server. With [`Pairing::ReusedId`], this ends the pending requests.
     LostResponses,
+    /// Like `Lost`, for bytes in the middle of a response that were sent but not copied.
+    LostMidResponse,
     /// Headers or body bytes for plugins.
     Content(Content),
 }

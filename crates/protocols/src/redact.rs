@@ -45,7 +45,11 @@ pub(crate) fn message(config: &Config, message: &mut Message) {
         }
         Message::ResponseMore(more) => (None, more.failure.as_mut(), Some(&mut more.result)),
         Message::Failed { outcome, .. } => (None, Some(outcome), None),
-        Message::RequestMore { .. } | Message::Withdrawn | Message::Lost | Message::LostResponses => return,
+        Message::RequestMore { .. }
+        | Message::Withdrawn
+        | Message::Lost
+        | Message::LostResponses
+        | Message::LostMidResponse => return,
         // Only plugins see it, and their output is redacted.
         Message::Content(_) => return,
     };

@@ -179,6 +179,7 @@ impl Pipeline {
         let next = if io_direction == IoDirection::Out { self.pipelined_request(key) } else { None };
         self.emit_requests(key, out);
         self.correlator.on_completed(transfer, next.unwrap_or(0), &out[first..]);
+        self.complete_unframed(key, transfer);
         if !is_over && skip.is_none() {
             return;
         }
@@ -187,6 +188,15 @@ impl Pipeline {
             socket.abandon(key.socket, now.wall_us, &mut self.verdicts);
         } else if let Some(skip) = skip {
             socket.set_verdict(key.socket, skip, &mut self.verdicts);
+        }
+    }
+
+    /// A response whose end cannot be seen may be over with any transfer, and its thread then moves on.
+    fn complete_unframed(&mut self, key: Key, transfer: Transfer) {
+        let Some(socket) = self.sockets.get_mut(&key) else { return };
+        if let Some(record) = socket.parser.as_mut().and_then(|parser| parser.unframed_request()) {
+            let request = socket.request(record, 0, self.correlator.is_event_loop(socket.pid));
+            self.correlator.on_completed(transfer, 0, &[request]);
         }
     }
 

@@ -84,7 +84,7 @@ impl PendingRequests {
             Message::Withdrawn => {
                 self.entries.pop_back();
             }
-            Message::Lost => self.lost(self.pairing == Pairing::Order, out),
+            Message::Lost | Message::LostMidResponse => self.lost(self.pairing == Pairing::Order, out),
             Message::LostResponses => self.lost(self.pairing != Pairing::Id, out),
             Message::Content(content) => self.content(content),
         }
@@ -101,6 +101,13 @@ impl PendingRequests {
             let record = open.record();
             record.end_time = record.end_time.max(time);
         }
+    }
+
+    /// The only pending request, if its response is under way.
+    pub(super) fn sole_response(&mut self) -> Option<&mut RequestRecord> {
+        let is_sole = self.entries.len() == 1;
+        let (_, open) = self.find(0, true).filter(|_| is_sole)?;
+        (open.progress == ResponseProgress::Begun).then(|| open.record())
     }
 
     pub(super) fn is_open(&self) -> bool {

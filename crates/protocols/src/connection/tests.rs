@@ -2,6 +2,7 @@
 
 mod damaged_streams;
 mod framed_protocols;
+mod kafka;
 mod outcomes;
 mod panics;
 mod truncated_responses;

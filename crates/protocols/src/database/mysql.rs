@@ -15,10 +15,10 @@ use self::packet::frame;
 use self::reply::Reply;
 use crate::parser::stream::{Step, Stream, View};
 use crate::parser::{
-    Context, Counting, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
-    ResponseMore,
+    Context, Counting, DetectionInput, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol,
+    Recognition, ResponseMore,
 };
-use crate::{Direction, Rule, Segment};
+use crate::{Config, Direction, Rule, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::MySql,
@@ -97,8 +97,9 @@ impl Parser for MySql {
         // The server still responds to a partially captured command, and the client waits for that.
         let is_known = segment.direction == Direction::ToServer && segment.is_truncated();
         if lost && !is_known {
+            let is_mid_reply = segment.is_truncated() && reply.is_open() && !reply.is_end_unknown();
             reply.reset();
-            out.push(Message::Lost);
+            out.push(if is_mid_reply { Message::LostMidResponse } else { Message::Lost });
         }
         if self.opaque { Progress::Done } else { Progress::Continue }
     }
@@ -116,6 +117,10 @@ impl Parser for MySql {
 
     fn sees_end_of_response(&self) -> bool {
         !self.responses.stream.is_lost() && !self.reply.is_end_unknown()
+    }
+
+    fn outcome_if_end(&self, config: &Config, last_bytes: &[u8]) -> Option<Outcome> {
+        reply::outcome_if_end(config, last_bytes)
     }
 
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {

@@ -35,12 +35,16 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
 
 /// Maximum number of bytes examined at once: a statement with its names and header.
 const VIEW_MAX: usize = super::sql::STATEMENT_MAX + 1024;
+/// The size of ReadyForQuery, which ends every response.
+const READY_BYTES: usize = 6;
 
 #[derive(Default)]
 struct PostgreSql {
     requests: Stream,
     responses: Stream,
     shared: SharedState,
+    /// Whether enough of the server's latest bytes were captured to show the end of a response.
+    has_last_bytes: bool,
 }
 
 /// State shared by both directions.
@@ -59,8 +63,9 @@ struct SharedState {
 
 impl Parser for PostgreSql {
     fn parse(&mut self, ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress {
-        let PostgreSql { requests, responses, shared } = self;
+        let PostgreSql { requests, responses, shared, has_last_bytes } = self;
         let to_server = segment.direction == Direction::ToServer;
+        *has_last_bytes = !to_server && !segment.is_truncated() && segment.payload.len() >= READY_BYTES;
         if to_server && segment.is_turn && responses.is_desynchronized() {
             let (offset, captured) = responses.progress();
             out.extend(shared.replies.end_unseen(offset, captured));
@@ -110,7 +115,7 @@ impl Parser for PostgreSql {
     }
 
     fn sees_end_of_response(&self) -> bool {
-        !self.responses.is_lost()
+        !self.responses.is_lost() || self.has_last_bytes && self.shared.replies.is_mid_sole_response()
     }
 
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {

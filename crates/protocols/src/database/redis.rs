@@ -15,7 +15,7 @@ use self::command::{Command, ReplyMode};
 use self::error::{classify_error, outcome};
 use crate::parser::stream::{Step, Stream, View};
 use crate::parser::{
-    Context, Counting, Envelope, Message, Pairing, Parser, Progress, Protocol, Request, Response,
+    Context, Counting, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol, Request, Response,
     ResponseMore, text::text,
 };
 use crate::{Config, Direction, Rule, Segment};
@@ -162,7 +162,8 @@ impl Parser for Redis {
         if lost {
             (shared.outstanding, shared.is_in_sync) = (0, false);
             shared.subscriptions.clear();
-            out.push(Message::Lost);
+            let is_mid_reply = segment.direction == Direction::ToClient && segment.is_truncated();
+            out.push(if is_mid_reply { Message::LostMidResponse } else { Message::Lost });
         }
         if self.shared.replication == Replication::Streaming { Progress::Done } else { Progress::Continue }
     }
@@ -180,6 +181,10 @@ impl Parser for Redis {
 
     fn sees_end_of_response(&self) -> bool {
         !self.responses.stream.is_lost()
+    }
+
+    fn outcome_if_end(&self, _: &Config, last_bytes: &[u8]) -> Option<Outcome> {
+        last_bytes.last().is_none_or(|byte| *byte == b'\n').then_some(Outcome::NORMAL)
     }
 
     fn finish(&mut self, _ctx: &Context<'_>, _out: &mut Vec<Message>) {}

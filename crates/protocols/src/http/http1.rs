@@ -14,11 +14,11 @@ use super::body_errors::{Api, BodyCheck, correction};
 use super::captured_headers;
 use crate::parser::stream::{Step, Stream, View};
 use crate::parser::{
-    Context, Counting, DetectionInput, Envelope, Message, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing,
-    Parser, Progress, Protocol, Recognition, ResponseMore,
+    Context, Counting, DetectionInput, Envelope, Message, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY,
+    Pairing, Parser, Progress, Protocol, Recognition, ResponseMore,
 };
 use crate::plugin::{BodyTap, Content};
-use crate::{Direction, Rule, Segment};
+use crate::{Config, Direction, Rule, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Http1,
@@ -154,12 +154,13 @@ impl Parser for Http1 {
         let is_upload = segment.direction == Direction::ToServer
             && side.body != Body::None
             && (segment.is_truncated() || !lost);
+        let is_mid_chunks = segment.is_truncated() && side.body == Body::ChunkSize;
         if side.stream.is_desynchronized() && !is_upload {
             side.body = Body::None;
         }
         if lost && !is_upload {
             outstanding.clear();
-            out.push(Message::Lost);
+            out.push(if is_mid_chunks { Message::LostMidResponse } else { Message::Lost });
         }
         // A request whose head is still incomplete has missed its response, and must not get the next one.
         if has_unmatched_response
@@ -190,6 +191,11 @@ impl Parser for Http1 {
 
     fn sees_end_of_response(&self) -> bool {
         matches!(self.responses.body, Body::Skipped | Body::ChunkSize)
+    }
+
+    /// A chunked body ends with an empty line.
+    fn outcome_if_end(&self, _: &Config, last_bytes: &[u8]) -> Option<Outcome> {
+        b"\r\n\r\n".ends_with(&last_bytes[last_bytes.len().saturating_sub(4)..]).then_some(Outcome::NORMAL)
     }
 
     fn finish(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
@@ -473,7 +479,9 @@ impl State<'_> {
                     }
                     None => self.abort_body(view, is_request, out),
                 },
-                None if view.bytes.len() >= LINE_MAX || view.last => self.abort_body(view, is_request, out),
+                None if view.bytes.len() >= LINE_MAX || view.last && is_request => {
+                    self.abort_body(view, is_request, out)
+                }
                 None => Step::More,
             },
             Body::Trailer => match head::line(view.bytes, LINE_MAX) {

@@ -3,6 +3,7 @@
 
 mod fields;
 mod names;
+mod partitions;
 mod response;
 mod topics;
 
@@ -10,6 +11,7 @@ use metaflow_schema::enums::L7Protocol;
 
 use self::fields::Fields;
 use self::names::*;
+use self::partitions::Remainder;
 use crate::parser::framed::{Codec, Frame, Outstanding, Probe, Scrutiny, frame_if};
 use crate::parser::operation::{Operation, key};
 use crate::parser::reader::Reader;
@@ -50,6 +52,8 @@ struct Kafka {
     has_client_id: bool,
     /// The topic of the last fetch that had one. Within a fetch session, requests list only what has changed.
     fetched: Option<Topic>,
+    /// The partitions of the latest response that are still to come, and its API key.
+    remainder: Option<Box<(Remainder, u16)>>,
 }
 
 enum Topic {
@@ -105,6 +109,12 @@ impl Codec for Kafka {
         self.begins_turn = std::mem::replace(&mut self.was_client_last, is_client) && !is_client;
     }
 
+    fn read_beyond_head(&mut self, segment: &Segment<'_>) -> Option<Outcome> {
+        let code = self.remainder.as_mut()?.0.read(segment)?;
+        let (_, key) = *self.remainder.take()?;
+        (code != 0).then(|| classify(key, code.cast_signed().into()))
+    }
+
     fn lose_sync(&mut self, from_client: bool, _: &mut Vec<Message>) {
         self.has_responded |= !from_client;
         self.begins_turn = false;
@@ -116,8 +126,12 @@ impl Codec for Kafka {
             let id = reader.u32_be()?;
             self.has_responded = true;
             let mut operation = Operation::new(config, "");
-            let read = |api| response::outcome(api, reader, &mut operation);
-            let outcome = self.outstanding.remove_with_earlier(id).and_then(read).unwrap_or(Outcome::UNKNOWN);
+            let end_seq = frame.envelope.tcp_seq.wrapping_add(frame.bytes.len() as u32);
+            let mut head = response::Head { end_seq, remainder: None };
+            let api = self.outstanding.remove_with_earlier(id);
+            let read = |api| response::outcome(api, reader, &mut operation, &mut head);
+            let outcome = api.and_then(read).unwrap_or(Outcome::UNKNOWN);
+            self.remainder = head.remainder.zip(api.map(|api| api.key)).map(Box::new);
             out.push(operation.response(frame.with_id(id), outcome));
             return Some(());
         }
@@ -162,7 +176,7 @@ fn describe(
             first_topic(&mut fields, version >= 13, operation)?;
             fields.count().filter(|count| *count > 0)?;
             operation.number(key::PARTITION, fields.reader.u32_be()?);
-            fields::first_batch(fields.records()?.0, operation)
+            fields::first_batch(fields.records()?, operation)
         }
         FETCH => {
             fields.skip_if(version < 15, 4)?;

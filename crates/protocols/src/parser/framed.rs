@@ -8,7 +8,7 @@ use metaflow_schema::enums::L7Protocol;
 
 use super::stream::{Step, Stream, View};
 use super::{
-    Context, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
+    Context, DetectionInput, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol, Recognition,
     ResponseMore,
 };
 use crate::network::tls;
@@ -43,6 +43,12 @@ pub(crate) trait Codec: Send + 'static {
 
     /// Parses a frame. Returns `None` if it ends too early, in which case nothing more is read from it.
     fn frame(&mut self, config: &Config, frame: &Frame<'_>, out: &mut Vec<Message>) -> Option<()>;
+
+    /// Looks for a failure beyond the head of the server's latest frame. Gets each segment that has a part of
+    /// that, along with whatever else the segment has.
+    fn read_beyond_head(&mut self, _segment: &Segment<'_>) -> Option<Outcome> {
+        None
+    }
 
     /// Discards the state that lost bytes invalidate.
     fn lose_sync(&mut self, _from_client: bool, _out: &mut Vec<Message>) {}
@@ -207,6 +213,7 @@ struct Tail {
     captured: u64,
     /// Whether the message ends with this frame.
     is_last: bool,
+    failure: Option<Outcome>,
 }
 
 impl<C: Codec> Parser for Framed<C> {
@@ -226,6 +233,7 @@ impl<C: Codec> Parser for Framed<C> {
         if from_client && !stream.is_mid_message() && !stream.is_lost() && tls::is_hello(segment.payload) {
             return Progress::Done;
         }
+        position.read_beyond_head(codec, segment);
         // Without IDs, only the peer's turn shows where the next exchange starts.
         if codec.pairing() != Pairing::Order {
             stream.resume();
@@ -234,7 +242,7 @@ impl<C: Codec> Parser for Framed<C> {
         let may_be_new = !stream.is_lost() || segment.is_turn || stream.is_mid_message();
         let mut is_new_loss = may_be_new && !is_gap && !stream.is_desynchronized();
         stream.feed(segment, codec.head_max(), |view| {
-            let step = position.step(codec, ctx.config, from_client, view, out);
+            let step = position.step(codec, ctx.config, segment, view, out);
             if matches!(step, Step::Take(_)) {
                 (is_new_loss, *frames) = (true, CONFIRMING_FRAMES.min(*frames + 1));
             }
@@ -290,10 +298,11 @@ impl Position {
         &mut self,
         codec: &mut C,
         config: &Config,
-        from_client: bool,
+        segment: &Segment<'_>,
         view: View<'_>,
         out: &mut Vec<Message>,
     ) -> Step {
+        let from_client = segment.direction == Direction::ToServer;
         self.end_tail(from_client, view.captured, view.now, out);
         let scrutiny = if self.is_in_sync { Scrutiny::InSync } else { Scrutiny::Resync };
         let size = match codec.measure(Probe { bytes: view.bytes, from_client, scrutiny }) {
@@ -310,19 +319,34 @@ impl Position {
         codec.frame(config, &Frame { bytes, from_client, envelope: view.envelope(size, have) }, out);
         if have < size {
             let continued = out[before..].last_mut().and_then(leave_open);
-            self.tail = continued.map(|(id, is_last)| Tail { id, captured: view.captured + have, is_last });
+            let captured = view.captured + have;
+            self.tail = continued.map(|(id, is_last)| Tail { id, captured, is_last, failure: None });
+            self.read_beyond_head(codec, segment);
         }
         Step::Take(size)
     }
 
+    fn read_beyond_head(&mut self, codec: &mut impl Codec, segment: &Segment<'_>) {
+        if let Some(Tail { failure: failure @ None, .. }) = &mut self.tail
+            && segment.direction == Direction::ToClient
+        {
+            *failure = codec.read_beyond_head(segment);
+        }
+    }
+
     fn end_tail(&mut self, from_client: bool, captured: u64, end_time: u64, out: &mut Vec<Message>) {
-        let Some(Tail { id, captured: head, is_last }) = self.tail.take() else { return };
+        let Some(Tail { id, captured: head, is_last, failure }) = self.tail.take() else { return };
         let envelope =
             Envelope { id, end_time, captured: captured.saturating_sub(head), ..Envelope::default() };
         out.push(if from_client {
             Message::RequestMore { envelope, has_more: !is_last }
         } else {
-            Message::ResponseMore(ResponseMore { envelope, complete: is_last, ..ResponseMore::default() })
+            Message::ResponseMore(ResponseMore {
+                envelope,
+                complete: is_last,
+                failure,
+                ..ResponseMore::default()
+            })
         });
     }
 }

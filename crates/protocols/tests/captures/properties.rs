@@ -372,6 +372,23 @@ fn check_segmentation(connection: &Connection, cuts: &[usize]) -> Result<(), Tes
     Ok(())
 }
 
+fn check_pairs(connection: &Connection, lossy: &Cutter<'_>) -> Result<(), TestCaseError> {
+    let pairs = |cutter: &Cutter<'_>| {
+        let (sessions, _) = parse(connection.transport, connection.port, &connection.turns, cutter);
+        let paired = sessions.into_iter().filter(|session| session.l7_type == L7Type::Session);
+        // The start of a response may be lost, so it is identified by its turn.
+        let turn = |session: &RequestRecord| session.response_duration.or(session.waiting_duration);
+        paired.map(|session| (session.req_tcp_seq, turn(&session))).collect::<Vec<_>>()
+    };
+    let all = pairs(&WHOLE);
+    for pair in pairs(lossy) {
+        // A Thrift message whose frame length was lost is still a message.
+        let framed = (pair.0.wrapping_sub(4), pair.1);
+        prop_assert!(all.contains(&pair) || all.contains(&framed), "{pair:?} is not in {all:?}");
+    }
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -427,19 +444,7 @@ proptest! {
         connection in stream(&PEERS),
         (cuts, snap, lost_every) in lossy_capture(),
     ) {
-        let pairs = |cutter: &Cutter<'_>| {
-            let (sessions, _) = parse(connection.transport, connection.port, &connection.turns, cutter);
-            let paired = sessions.into_iter().filter(|session| session.l7_type == L7Type::Session);
-            // The start of a response may be lost, so it is identified by its turn.
-            let turn = |session: &RequestRecord| session.response_duration.or(session.waiting_duration);
-            paired.map(|session| (session.req_tcp_seq, turn(&session))).collect::<Vec<_>>()
-        };
-        let all = pairs(&WHOLE);
-        for pair in pairs(&Cutter { cuts: &cuts, snap, lost_every }) {
-            // A Thrift message whose frame length was lost is still a message.
-            let framed = (pair.0.wrapping_sub(4), pair.1);
-            prop_assert!(all.contains(&pair) || all.contains(&framed), "{pair:?} is not in {all:?}");
-        }
+        check_pairs(&connection, &Cutter { cuts: &cuts, snap, lost_every })?;
     }
 
     #[test]

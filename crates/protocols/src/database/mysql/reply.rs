@@ -362,6 +362,25 @@ impl Reply {
     }
 }
 
+/// The outcome of a reply, if these bytes end with a packet that can be its last.
+pub(super) fn outcome_if_end(config: &Config, bytes: &[u8]) -> Option<Outcome> {
+    /// Fewer bytes may be only a part of that packet.
+    const BYTES_MIN: usize = 64;
+    /// An error message has up to 512 bytes.
+    const PACKET_BYTES_MAX: usize = 1_024;
+    let mut starts = bytes.len().saturating_sub(PACKET_BYTES_MAX)..bytes.len();
+    let found = starts.find_map(|start| {
+        let mut reader = Reader::at(bytes, start);
+        let (length, _sequence) = (reader.u24_le()?, reader.u8()?);
+        match Some(reader.rest()).filter(|body| body.len() == length as usize)? {
+            [0xff, rest @ ..] if rest.get(2) == Some(&b'#') => Some(failure(config, rest)),
+            [0 | 0xfe, _, _, _, _, ..] => Some(Outcome::NORMAL),
+            _ => None,
+        }
+    });
+    found.or_else(|| (bytes.len() < BYTES_MIN).then_some(Outcome::NORMAL))
+}
+
 /// Parses the first packet of a result set. Returns the number of columns and the bytes after it.
 fn column_count(body: &[u8]) -> Option<(u64, &[u8])> {
     let mut reader = Reader::new(body);

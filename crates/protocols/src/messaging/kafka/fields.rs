@@ -30,11 +30,10 @@ impl<'a> Fields<'a> {
         self.reader.bytes(length)
     }
 
-    /// The captured part of a partition's records, and whether that is all of them.
-    pub(super) fn records(&mut self) -> Option<(&'a [u8], bool)> {
+    /// The captured part of a partition's records.
+    pub(super) fn records(&mut self) -> Option<&'a [u8]> {
         let length = self.count()?;
-        let records = self.reader.up_to(length);
-        Some((records, records.len() == length))
+        Some(self.reader.up_to(length))
     }
 
     /// A topic ID in URL-safe base64, as Kafka's tools print it.

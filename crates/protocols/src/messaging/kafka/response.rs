@@ -2,13 +2,27 @@
 
 use super::fields::{self, Fields};
 use super::names::*;
+use super::partitions::{Item, Partitions, Remainder};
 use super::{Api, is_compact, topics};
 use crate::parser::Outcome;
 use crate::parser::operation::{Operation, key};
 use crate::parser::reader::Reader;
 
+/// The part of a response that is read at once.
+pub(super) struct Head {
+    /// The TCP sequence number after it.
+    pub(super) end_seq: u32,
+    /// Set if more partitions follow.
+    pub(super) remainder: Option<Remainder>,
+}
+
 /// Reads a response after its correlation ID. Returns `None` if its outcome is unknown.
-pub(super) fn outcome(api: Api, reader: Reader<'_>, operation: &mut Operation<'_>) -> Option<Outcome> {
+pub(super) fn outcome(
+    api: Api,
+    reader: Reader<'_>,
+    operation: &mut Operation<'_>,
+    head: &mut Head,
+) -> Option<Outcome> {
     let Api { key, version } = api;
     let mut fields = Fields { reader, is_compact: is_compact(api)? };
     // Clients must be able to read this response before they know the broker's versions.
@@ -25,10 +39,10 @@ pub(super) fn outcome(api: Api, reader: Reader<'_>, operation: &mut Operation<'_
     fields.skip_if(version >= throttle_time_since, 4)?;
     let code = match key {
         FETCH if version >= 7 => match (fields.reader.u16_be()?, fields.reader.skip(4)?) {
-            (0, ()) => partitions(api, &mut fields, operation)?,
+            (0, ()) => partitions(api, &mut fields, operation, head)?,
             (code, ()) => code,
         },
-        PRODUCE | FETCH | LIST_OFFSETS | OFFSET_COMMIT => partitions(api, &mut fields, operation)?,
+        PRODUCE | FETCH | LIST_OFFSETS | OFFSET_COMMIT => partitions(api, &mut fields, operation, head)?,
         OFFSET_FETCH => committed_offsets(version, &mut fields)?,
         METADATA => first_topic_of_metadata(version, &mut fields)?,
         CREATE_TOPICS => {
@@ -51,77 +65,39 @@ pub(super) fn outcome(api: Api, reader: Reader<'_>, operation: &mut Operation<'_
     Some(classify(key, code.cast_signed().into()))
 }
 
-/// Returns the first error code of the captured partitions, or 0.
-fn partitions(api: Api, fields: &mut Fields<'_>, operation: &mut Operation<'_>) -> Option<u16> {
-    let mut code = None;
-    let is_whole = each_partition(api, fields, operation, &mut code).is_some();
-    code.or_else(|| is_whole.then_some(0))
-}
-
-fn each_partition(
-    Api { key, version }: Api,
+/// Returns the first error code of the partitions in the head, or 0.
+fn partitions(
+    api: Api,
     fields: &mut Fields<'_>,
     operation: &mut Operation<'_>,
-    code: &mut Option<u16>,
-) -> Option<()> {
-    let has_ids = matches!((key, version), (PRODUCE | FETCH, 13..) | (OFFSET_COMMIT, 10..));
-    let mut has_records = false;
-    for _ in 0..fields.count()? {
-        let mut topic = Fields { ..*fields };
-        let name = if has_ids { fields.reader.skip(16).map(|()| &[][..])? } else { fields.string()? };
-        for _ in 0..fields.count()? {
-            let partition = fields.reader.u32_be()?;
-            code.replace(fields.reader.u16_be()?);
-            code.filter(|code| *code == 0)?;
-            match key {
-                PRODUCE => skip_produce_result(version, fields)?,
-                FETCH => {
-                    let (records, is_whole) = fetched_records(version, fields)?;
-                    // Within a fetch session, only the response names the topics.
-                    if !records.is_empty() && !std::mem::replace(&mut has_records, true) {
-                        operation.attribute(key::DESTINATION, name);
-                        if has_ids {
-                            operation.attribute(TOPIC_ID, topic.topic_id()?.as_bytes());
-                        }
-                        operation.number(key::PARTITION, partition);
-                        fields::first_batch(records, operation);
+    head: &mut Head,
+) -> Option<u16> {
+    let mut partitions = Partitions::begin(api, fields)?;
+    let (mut topic, mut code, mut has_records, mut skipped) = (&[][..], None, false, 0);
+    while fields.reader.skip(skipped).is_some() {
+        skipped = 0;
+        match partitions.read(fields) {
+            Some(Item::Topic(next)) => topic = next,
+            Some(Item::Partition { index, record_bytes }) => {
+                (code, skipped) = (Some(0), record_bytes);
+                // Within a fetch session, only the response names the topics.
+                if record_bytes > 0 && !std::mem::replace(&mut has_records, true) {
+                    if partitions.has_topic_ids() {
+                        let id = Fields { reader: Reader::new(topic), ..*fields }.topic_id()?;
+                        operation.attribute(TOPIC_ID, id.as_bytes());
+                    } else {
+                        operation.attribute(key::DESTINATION, topic);
                     }
-                    is_whole.then_some(())?;
+                    operation.number(key::PARTITION, index);
+                    fields::first_batch({ fields.reader }.up_to(record_bytes), operation);
                 }
-                LIST_OFFSETS if version == 0 => return None,
-                LIST_OFFSETS => fields.reader.skip(if version >= 4 { 20 } else { 16 })?,
-                _ => {}
             }
-            fields.tags()?;
-        }
-        fields.tags()?;
-    }
-    Some(())
-}
-
-fn skip_produce_result(version: u16, fields: &mut Fields<'_>) -> Option<()> {
-    fields.reader.skip(8)?;
-    fields.skip_if(version >= 2, 8)?;
-    fields.skip_if(version >= 5, 8)?;
-    if version >= 8 {
-        // Without an error code, there are no record errors.
-        fields.count().filter(|count| *count == 0)?;
-        fields.string()?;
-    }
-    Some(())
-}
-
-fn fetched_records<'a>(version: u16, fields: &mut Fields<'a>) -> Option<(&'a [u8], bool)> {
-    fields.reader.skip(8)?;
-    if version >= 4 {
-        fields.reader.skip(if version >= 5 { 16 } else { 8 })?;
-        for _aborted_transaction in 0..fields.count()? {
-            fields.reader.skip(16)?;
-            fields.tags()?;
+            Some(Item::End(code)) => return Some(code),
+            None => break,
         }
     }
-    fields.skip_if(version >= 11, 4)?;
-    fields.records()
+    head.remainder = Some(Remainder::new(partitions, fields, skipped, head.end_seq));
+    code
 }
 
 /// Reads an OffsetFetch response, whose error codes follow the offsets. Only the first group counts.
