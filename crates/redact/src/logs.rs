@@ -63,7 +63,9 @@ impl Edit<'_> {
             let end = at + length;
             if let Some(url_end) = self.url_at(at..end, is_colored) {
                 self.url(at..url_end);
-                at = url_end;
+                let secret = self.secret_after_path(at..url_end);
+                at = secret.as_ref().map_or(url_end, |secret| secret.end);
+                secret.into_iter().for_each(|secret| self.mask(secret));
                 continue;
             }
             let mut value = end..end;
@@ -110,6 +112,21 @@ impl Edit<'_> {
             _ => false,
         };
         is_path.then(|| self.end_of_url(end, true))
+    }
+
+    /// A space ends a path, although a file's name may have one: `/var/log/Bearer x.log`. In a sentence, other
+    /// names announce nothing: `/etc/passwd: permission denied`.
+    fn secret_after_path(&mut self, Range { start, end }: Range<usize>) -> Option<Range<usize>> {
+        let path = &self.bytes[start..end];
+        if self.bytes.get(end) != Some(&b' ') || self.mode != Mode::Label && !path.ends_with(b"/Bearer") {
+            return None;
+        }
+        let name = start + memchr::memrchr(b'/', path)? + 1;
+        let word = name..name + shape::word(&self.bytes[name..end]).0;
+        let is_last = !word.is_empty() && matches!(self.bytes[word.end..end], [] | [b':']);
+        is_last
+            .then(|| self.credential(word, false, false))?
+            .filter(|secret| secret.start > end && !secret.is_empty())
     }
 
     /// Where a word starts if its first letters belong to an escape sequence, as in JSON's `\nword`.

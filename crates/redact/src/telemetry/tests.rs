@@ -124,6 +124,21 @@ fn secrets_without_a_field_name_are_masked() {
 }
 
 #[test]
+fn a_files_name_loses_its_secret() {
+    let redaction = Redaction::default();
+    for name in ["Bearer Hunter2x", "Basic am9lOkh1bnRlcjI= 1", "password: Hunter2x", "a token=Hunter2x"] {
+        let masked = redaction.label("filename", &format!("/var/log/{name}.log")).unwrap_or_default();
+        assert!(
+            masked.contains('?') && !masked.contains("Hunter") && !masked.contains("am9"),
+            "{name}: {masked}"
+        );
+    }
+    assert_eq!(redaction.label("filename", "/var/log/My App/access 1.log"), None);
+    let kept = "GET /bearer HTTP/1.1 failed to open /etc/passwd: permission denied";
+    check(&[("opened /var/log/Bearer Hunter2x.log", "opened /var/log/Bearer ?"), (kept, kept)]);
+}
+
+#[test]
 fn json_stays_valid() {
     check(&[
         (r#"{"card": 4111111111111111, "otp":483920}"#, r#"{"card": "?", "otp":"?"}"#),
