@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use metaflow_actors::store::StoredSeries;
 use metaflow_otlp::{
     ids,
+    messages::AnyValue,
     reported::{self, Columns},
+    values,
 };
 use metaflow_schema::native_histogram::{Bucket, NativeHistogram};
 use metaflow_schema::{ColumnData, Rows, enums::LogLevel, tables::telemetry::STALE_MARKER_BITS};
@@ -203,8 +205,11 @@ pub(super) fn log(row: Row<'_>, tags: &[Tag<'_>]) -> (Message, Message) {
         out.varint(2, row.number("severity"));
         let sent = Some(row.text("severity_text")).filter(|text| !text.is_empty());
         out.bytes(3, sent.unwrap_or_else(|| level.map_or("", LogLevel::name)));
-        out.nested(5, |body| body.bytes(1, row.text("body")));
-        for pair in reported::attributes(&own, &row.map("attribute_types")) {
+        let types = row.map("attribute_types");
+        // The body's type has the empty name.
+        let body = values::restore(row.text("body"), types.get("").unwrap_or(&""));
+        out.bytes(5, AnyValue { value: body }.encode_to_vec());
+        for pair in reported::attributes(&own, &types) {
             out.bytes(6, pair.encode_to_vec());
         }
         out.bytes(9, ids::trace_bytes(row.text("trace_id")));

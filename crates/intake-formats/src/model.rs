@@ -62,7 +62,7 @@ pub struct LogRecord {
     pub body: String,
     /// Includes Loki's structured metadata.
     pub attributes: Labels,
-    /// As in [`Attributes`]. Only set for OTLP.
+    /// As in [`Attributes`]. Only set for OTLP. The body's type has the empty name.
     pub attribute_types: Labels,
     /// As in [`Span`], or empty.
     pub trace_id: String,

@@ -28,7 +28,8 @@ async fn send_rows(node: &Node, second: u64) {
     });
     let spans = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [{ "spans": [span] }] }] });
     assert_eq!(node.push("/v1/traces", spans).await.0, 200);
-    let body = json!({ "stringValue": "oom" });
+    let cause = json!({ "key": "oom", "value": { "doubleValue": 1.0 } });
+    let body = json!({ "kvlistValue": { "values": [cause] } });
     let record = json!({
         "timeUnixNano": time, "severityNumber": 17, "body": body, "traceId": TRACE_ID,
         "attributes": [{ "key": "free", "value": { "intValue": 3 } }],
@@ -99,9 +100,10 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
         json!([["", "", host, "redis-server", "carried", 4], [host, "redis-server", "", "", "carried", 4]]);
     other.expect_rows(sql, expected).await;
     check_histograms(&other).await;
-    let sql = "SELECT app_service, attribute.host.name, severity, trace_id, attribute_type.free FROM logs \
-               WHERE body = 'oom'";
-    other.expect_rows(sql, json!([["redis-server", host, 17, TRACE_ID, "int"]])).await;
+    let sql = "SELECT app_service, attribute.host.name, severity, trace_id, attribute_type FROM logs \
+               WHERE body = '{\"oom\":1}'";
+    let types = r#"{"":"map 1:double","free":"int"}"#;
+    other.expect_rows(sql, json!([["redis-server", host, 17, TRACE_ID, types]])).await;
     let sql = format!(
         "SELECT app_service, span_id, span_name, duration, status_message, events \
          FROM spans WHERE trace_id = '{TRACE_ID}'"

@@ -59,7 +59,8 @@ fn log(builder: &mut Builder<'_>, record: Field<'_>, scope: &str) -> Result<()> 
             (11, "observedTimeUnixNano"),
             (12, "eventName"),
         ])?;
-    let (mut pairs, attribute_types) = typed_pairs(builder, attributes)?;
+    let (body, body_type) = values::body(builder, body)?;
+    let (mut pairs, attribute_types) = typed_pairs(builder, attributes, body_type)?;
     let (level, event) = (level.text()?, event.text()?);
     let severity_number = severity_number(number)?;
     for (name, value) in [("otel.scope.name", scope), ("event.name", &event)] {
@@ -72,7 +73,7 @@ fn log(builder: &mut Builder<'_>, record: Field<'_>, scope: &str) -> Result<()> 
         severity: if severity_number == 0 { names::severity(&level) } else { severity_number },
         severity_number,
         severity_text: level.into_owned(),
-        body: values::text(builder, body)?.into_owned(),
+        body,
         attributes: builder.attributes(pairs)?,
         attribute_types,
         // The specification says to treat a record with invalid IDs as not part of a trace.

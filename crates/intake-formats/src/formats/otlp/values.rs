@@ -32,13 +32,20 @@ pub(super) fn typed_attributes(
     list: Field<'_>,
     dropped: Field<'_>,
 ) -> Result<Attributes> {
-    let (pairs, types) = typed_pairs(builder, list)?;
+    let (pairs, types) = typed_pairs(builder, list, None)?;
     Ok(Attributes { values: builder.attributes(pairs)?, types, dropped: dropped.int()? as u32 })
 }
 
-/// Like [`pairs`], with the types of the values that are not strings.
-pub(super) fn typed_pairs<'a>(builder: &mut Builder<'_>, list: Field<'a>) -> Result<(Pairs<'a>, Labels)> {
-    let (mut pairs, mut types) = (Vec::new(), BTreeMap::new());
+/// Like [`pairs`], with the types of the values that are not strings. That of a log record's body has the
+/// empty name, which no valid attribute has.
+pub(super) fn typed_pairs<'a>(
+    builder: &mut Builder<'_>,
+    list: Field<'a>,
+    body_type: Option<Cow<'static, str>>,
+) -> Result<(Pairs<'a>, Labels)> {
+    let mut pairs = Vec::new();
+    let mut types = BTreeMap::<Cow<'a, str>, Cow<'a, str>>::new();
+    types.extend(body_type.map(|kind| ("".into(), kind)));
     list.each(|pair| {
         let [key, value] = pair.fields([(1, "key"), (2, "value")])?;
         let (key, (value, kind)) = (key.text()?, typed_text(builder, value)?);
@@ -55,6 +62,16 @@ pub(super) fn typed_pairs<'a>(builder: &mut Builder<'_>, list: Field<'a>) -> Res
 
 pub(super) fn text<'a>(builder: &mut Builder<'_>, value: Field<'a>) -> Result<Cow<'a, str>> {
     Ok(typed_text(builder, value)?.0)
+}
+
+/// A log record's body, and its type unless it is a string or absent.
+pub(super) fn body(
+    builder: &mut Builder<'_>,
+    value: Field<'_>,
+) -> Result<(String, Option<Cow<'static, str>>)> {
+    let (text, kind) = typed_text(builder, value)?;
+    let kind = (kind != STRING && !text.is_empty()).then_some(kind);
+    Ok((text.into_owned(), kind))
 }
 
 /// A value and its type.
