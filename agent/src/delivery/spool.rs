@@ -31,6 +31,7 @@ mod key;
 mod pending;
 mod private;
 mod record;
+mod recovered;
 mod regions;
 mod segment;
 #[cfg(test)]
@@ -50,6 +51,7 @@ use metaflow_wire::{Batch, Welcome, seq};
 pub use checkpoint::Checkpoint;
 pub use identity::generation_at;
 pub use private::prepare_data_dir;
+pub(crate) use recovered::Fingerprint;
 pub use regions::Destination;
 
 use crate::metrics::{Losses, reason};
@@ -165,6 +167,8 @@ pub struct Spool {
     next_ordinal: u32,
     index: Index,
     regions: Regions,
+    /// The last batches of earlier runs, whether or not they are committed.
+    pub(crate) recovered: recovered::Recovered,
     waiting: VecDeque<Batch>,
     waiting_bytes: usize,
     /// Number of waiting batches, oldest first, that the current flush is writing.
@@ -209,6 +213,7 @@ impl Spool {
             next_ordinal: 0,
             index: Index::default(),
             regions: Regions::default(),
+            recovered: recovered::Recovered::default(),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             flushing: 0,
@@ -247,6 +252,7 @@ impl Spool {
             is_known &= scan.header.is_some_and(|header| header.ordinal == ordinal);
             last_seq = last_seq.max(scan.last_seq).max(scan.header.map(|header| header.first_seq));
             for (offset, header) in scan.records {
+                self.recovered.push(&header);
                 let entry = Entry {
                     ordinal,
                     offset: offset as u64,

@@ -1,16 +1,15 @@
 //! Collects the host's logs. Each input has a thread, which waits while the [`Sink`] takes nothing.
 //!
-//! `files` and `journal` save their positions only after the records before them are durable, so a crash can
-//! repeat records but not lose them.
+//! `files` and `journal` have a `saved` position, which advances together with the spool, so a crash neither
+//! repeats nor loses records.
 
 mod files;
 mod journal;
+mod saved;
 mod syslog;
 
 use std::{
-    fs, io,
     net::Ipv4Addr,
-    path::{Path, PathBuf},
     sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant},
@@ -19,21 +18,20 @@ use std::{
 use anyhow::Context as _;
 use metaflow_intake_formats::{Batch, Group, Protocol, SenderKind, Signal, host::Host};
 use metaflow_intake_server::Refusal;
-use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::sink::{Provenance, Sink};
 use super::timestamps::SenderClock;
 use crate::config::Config;
+use crate::delivery::spool::Fingerprint;
 use crate::host::inventory::{Identity, Snapshot, boot_id};
 use crate::metrics::reason;
 use crate::{clock, watchdog};
+use saved::Saved;
 
 /// Pause when there is nothing to read, or nowhere to store it.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum time between writes of a position file.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// What a record counts as besides its body, toward the rate limit and the size of a batch.
 const RECORD_BYTES: usize = 128;
 /// A batch is stored once it is this large.
@@ -49,16 +47,6 @@ struct Context {
     boot_id: String,
     bytes_per_second_max: u64,
     stop: CancellationToken,
-}
-
-/// A file with an input's position.
-struct Saved<T> {
-    path: PathBuf,
-    /// What the file holds.
-    value: T,
-    written_at: Option<Instant>,
-    /// Why the file could not be read.
-    damage: Option<io::Error>,
 }
 
 /// Starts the inputs that are enabled. Their threads end soon after `stop`.
@@ -89,11 +77,11 @@ pub(crate) fn collect(
             .with_context(|| format!("failed to start the {name} thread"))
     };
     if logs.containers || !logs.files.is_empty() {
-        let files = files::Files::new(logs, config.data_dir.join("log-positions"));
+        let files = files::Files::new(logs, config.data_dir.join("log-positions"), &context);
         spawn("log files", Box::new(|context| files.run(context)))?;
     }
     if logs.journal {
-        let journal = journal::Journal::new(logs, config.data_dir.join("journal-position"));
+        let journal = journal::Journal::new(logs, config.data_dir.join("journal-position"), &context);
         spawn("journal", Box::new(|context| journal.run(context)))?;
     }
     if !logs.syslog.is_empty() {
@@ -107,14 +95,28 @@ impl Context {
     /// Makes records durable, however long that takes, and then keeps to the rate limit. Returns `false` if
     /// the agent stops first.
     fn store(&self, input: &'static str, clock: SenderClock, groups: &[Group]) -> bool {
+        let started = Instant::now();
+        let is_stored = self.spool(input, clock, groups, drop);
+        self.throttle(groups.iter().map(weight).sum(), started);
+        is_stored
+    }
+
+    /// Like [`Self::store`], without the rate limit. `announce` gets the batches before each attempt.
+    fn spool(
+        &self,
+        input: &'static str,
+        clock: SenderClock,
+        groups: &[Group],
+        mut announce: impl FnMut(Vec<Fingerprint>),
+    ) -> bool {
         let (protocol, address) = (Protocol::Otlp(Signal::Logs), Ipv4Addr::LOCALHOST.into());
         let (name, kind) = (&self.host_name, SenderKind::Receiver);
         let from = Provenance { input, name, protocol, address, kind, process: None, clock };
-        let started = Instant::now();
         while groups.iter().any(|group| !group.logs.is_empty()) {
             watchdog::beat();
             let batch = || Batch { groups: groups.to_vec(), ..Batch::default() };
-            match watchdog::catch_panic(|| self.sink.check().and_then(|()| self.sink.store(batch(), from))) {
+            let store = |()| self.sink.store_announced(batch(), from, &mut announce);
+            match watchdog::catch_panic(|| self.sink.check().and_then(store)) {
                 Some(Ok(_)) => break,
                 Some(Err(Refusal::Unavailable(_) | Refusal::OverQuota { .. }))
                     if self.stop.is_cancelled() =>
@@ -129,7 +131,6 @@ impl Context {
                 }
             }
         }
-        self.throttle(groups.iter().map(weight).sum(), started);
         true
     }
 
@@ -174,46 +175,4 @@ impl Context {
 fn weight(group: &Group) -> usize {
     let shared = RECORD_BYTES + group.resource.bytes() / 4;
     group.logs.iter().map(|log| shared + log.body.len() + log.attributes.bytes()).sum()
-}
-
-impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
-    fn metadata(&self) -> Option<fs::Metadata> {
-        fs::metadata(&self.path).ok()
-    }
-
-    fn load(path: PathBuf) -> Self {
-        let value = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let (value, damage) = match value {
-            Ok(value) => (value, None),
-            Err(error) => (T::default(), (error.kind() != io::ErrorKind::NotFound).then_some(error)),
-        };
-        Self { path, value, written_at: None, damage }
-    }
-
-    fn report_damage(&mut self, context: &Context) {
-        if let Some(error) = self.damage.take() {
-            context.count_lost_position();
-            context.report(&format!("starting over, because {} is unreadable: {error}", self.path.display()));
-        }
-    }
-
-    /// Writes the value if it has changed, and either that is due or `is_urgent`. `value` gets the saved one.
-    fn save(&mut self, is_urgent: bool, value: impl FnOnce(&T) -> T) {
-        if !is_urgent && self.written_at.is_some_and(|at| at.elapsed() < SAVE_INTERVAL) {
-            return;
-        }
-        self.written_at = Some(Instant::now());
-        let value = value(&self.value);
-        if value != self.value {
-            match replace(&self.path, &value) {
-                Ok(()) => self.value = value,
-                // The spool reports a full disk. Records repeat if the agent restarts before the next write.
-                Err(error) => tracing::debug!(%error, "failed to save log positions"),
-            }
-        }
-    }
-}
-
-fn replace(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    metaflow_files::replace(path, serde_json::to_vec(value)?, metaflow_files::PRIVATE)
 }

@@ -15,7 +15,10 @@ use metaflow_quota::Principal;
 
 use super::timestamps::{self, SenderClock};
 use crate::clock;
-use crate::delivery::{sender::SharedSpool, spool::generation_at};
+use crate::delivery::{
+    sender::SharedSpool,
+    spool::{Fingerprint, generation_at},
+};
 use crate::host::inventory::Identity;
 use crate::metrics::{Metrics, ReceiverCounter, reason};
 use crate::remote_config::ConfigWatch;
@@ -77,6 +80,22 @@ impl Sink {
 
     /// Returns what is durable now, and what was left out.
     pub(super) fn store(&self, batch: Batch, from: Provenance<'_>) -> Result<(Counts, Rejected), Refusal> {
+        self.store_announced(batch, from, drop)
+    }
+
+    /// Whether an earlier run has spooled all of these batches, as one of its last.
+    pub(super) fn has_spooled(&self, batches: &[Fingerprint]) -> bool {
+        let spool = self.spool.lock();
+        batches.iter().all(|batch| spool.recovered.contains(batch))
+    }
+
+    /// Like [`Self::store`], but first passes `announce` the batches that it is about to spool.
+    pub(super) fn store_announced(
+        &self,
+        batch: Batch,
+        from: Provenance<'_>,
+        announce: impl FnOnce(Vec<Fingerprint>),
+    ) -> Result<(Counts, Rejected), Refusal> {
         let (config, now) = (Arc::clone(&self.settings.borrow()), clock::now());
         let key = self.spool.lock().key().to_vec();
         let policy = Policy { redaction: &config.redaction, key: &key };
@@ -89,6 +108,7 @@ impl Sink {
             self.intake.convert_from(request, arrival, &Principal::named(from.name), from.process)?;
         let (batches, receipts): (Vec<_>, Vec<_>) =
             outputs.into_iter().map(|Output { batch, receipt }| (batch, receipt)).unzip();
+        announce(batches.iter().map(Fingerprint::of).collect());
         let batches = batches.into_iter().inspect(|batch| self.metrics.add_batch(batch));
         self.spool.append_durably(batches, generation_at(now)).map_err(|error| {
             tracing::debug!(%error, "failed to spool telemetry");

@@ -59,16 +59,26 @@ impl Candidate {
 /// The matches of an absolute pattern, optionally only those in one directory. Fails after `each` has got the
 /// other matches if a directory could not be searched for another reason than that it does not exist.
 pub(crate) fn find(pattern: &Path, within: Option<&Path>, each: &mut dyn FnMut(Candidate)) -> io::Result<()> {
-    let parts: Vec<&OsStr> = pattern.iter().collect();
-    let is_literal = |part: &&&OsStr| !part.as_encoded_bytes().iter().any(|byte| b"*?[".contains(byte));
-    let literal = parts.iter().take(parts.len().saturating_sub(1)).take_while(is_literal).count();
-    let compile = |part: &&OsStr| Pattern::new(&part.to_string_lossy()).map_err(io::Error::other);
-    let patterns: Vec<Pattern> = parts[literal..].iter().map(compile).collect::<io::Result<_>>()?;
-    let start: PathBuf = parts[..literal].iter().collect();
+    let start = start_of(pattern);
+    let compile = |part: &OsStr| Pattern::new(&part.to_string_lossy()).map_err(io::Error::other);
+    let patterns: Vec<Pattern> =
+        pattern.iter().skip(start.iter().count()).map(compile).collect::<io::Result<_>>()?;
     let mut search = Search { within, each, entries: 0, result: Ok(()) };
     let walked = open_directory(&start).and_then(|directory| search.walk(&directory, &start, &patterns));
     search.note(walked);
     search.result
+}
+
+/// The directory in which a search for the pattern starts, if it does not exist.
+pub(crate) fn missing_directory(pattern: &Path) -> Option<PathBuf> {
+    let start = start_of(pattern);
+    open_directory(&start).is_err_and(|error| error.kind() == io::ErrorKind::NotFound).then_some(start)
+}
+
+/// The directories before the first wildcard.
+fn start_of(pattern: &Path) -> PathBuf {
+    let is_literal = |part: &&OsStr| !part.as_encoded_bytes().iter().any(|byte| b"*?[".contains(byte));
+    pattern.parent().into_iter().flatten().take_while(is_literal).collect()
 }
 
 struct Search<'a> {

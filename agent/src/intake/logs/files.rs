@@ -26,9 +26,9 @@ use metaflow_intake_formats::{
     host::{LineFormat, Lines},
 };
 
-use super::{BATCH_BYTES, Context, POLL_INTERVAL, Saved, SenderClock, weight};
+use super::{BATCH_BYTES, Context, POLL_INTERVAL, Saved, weight};
 use crate::config::{FileFormat, LogFiles, Logs, Patterns, TextEncoding};
-use crate::observed::logs::{Candidate, find};
+use crate::observed::logs::{Candidate, find, missing_directory};
 use crate::{clock, watchdog};
 use archive::is_compressed;
 use positions::{MissingFile, Position, Positions};
@@ -63,7 +63,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(config: &Logs, path: PathBuf) -> Self {
+    pub(super) fn new(config: &Logs, path: PathBuf, context: &Context) -> Self {
         let containers =
             CONTAINER_FILES.into_iter().filter(|_| config.containers).map(|(path, format)| LogFiles {
                 path: path.to_owned(),
@@ -74,7 +74,7 @@ impl Files {
             });
         let rules = config.files.iter().cloned().chain(containers).collect();
         let (tails, missing, problems) = Default::default();
-        let saved = Saved::<Positions>::load(path);
+        let saved = Saved::<Positions>::load(path, context);
         let written_at = || saved.metadata().map(|metadata| tail::modified_us(&metadata));
         let scanned_at = [saved.value.checked_at.or_else(written_at).unwrap_or_else(clock::host_now); 2];
         Self { rules, read_existing: config.read_existing, tails, missing, scanned_at, saved, problems }
@@ -154,6 +154,12 @@ impl Files {
                     Err(error) => report(format!("skipped {}: {error}", file.path.display())),
                 }
             });
+            // A host has at most one of the container runtimes.
+            if CONTAINER_FILES.iter().all(|(path, _)| rule.path != *path)
+                && let Some(directory) = missing_directory(rule.path.as_ref())
+            {
+                report(format!("no log file matches {}: {} does not exist", rule.path, directory.display()));
+            }
             if let Err(error) = found {
                 report(format!("failed to search {}: {error}", rule.path));
                 // Closing them would forget their positions, and they would be sent again.
@@ -298,13 +304,8 @@ impl Files {
                 renewed.push(Position { unread_at: None, ..tail.position.clone() });
             }
             if bytes >= BATCH_BYTES || at + 1 == self.tails.len() {
-                if !context.store("file", SenderClock::Host, &groups) {
+                if !self.store(context, &groups, std::mem::take(&mut advances)) {
                     break;
-                }
-                advances.drain(..).for_each(|(at, position)| self.tails[at].position = position);
-                // Stored records are read again if the agent is killed before this.
-                if bytes > 0 {
-                    self.save(true);
                 }
                 groups.clear();
                 bytes = 0;
@@ -322,6 +323,22 @@ impl Files {
         });
         self.tails.retain(|tail| !tail.is_finished(now));
         has_more || !truncated.is_empty() || !renewed.is_empty()
+    }
+
+    /// Spools records, and moves the tails to the positions after them. Returns `false` if the agent stops.
+    fn store(&mut self, context: &Context, groups: &[Group], mut advances: Vec<(usize, Position)>) -> bool {
+        let mut swap = |tails: &mut [Tail]| {
+            advances.iter_mut().for_each(|(at, position)| std::mem::swap(&mut tails[*at].position, position));
+        };
+        swap(&mut self.tails);
+        let is_stored = groups.iter().all(|group| group.logs.is_empty()) || {
+            let positions = positions(&self.rules, &self.tails, &self.missing, Some(self.scanned_at[0]));
+            self.saved.advance(context, "file", groups, positions)
+        };
+        if !is_stored {
+            swap(&mut self.tails);
+        }
+        is_stored
     }
 
     /// What is new in a file, and a group without records that describes it.
@@ -361,13 +378,7 @@ impl Files {
     fn save(&mut self, is_urgent: bool) {
         let Self { rules, tails, missing, scanned_at, saved, .. } = self;
         saved.save(is_urgent, |before| {
-            let positions = Positions {
-                patterns: rules.iter().map(|rule| rule.path.clone()).collect(),
-                open: tails.iter().map(Tail::saved_position).collect(),
-                missing: missing.clone(),
-                checked_at: before.checked_at,
-                files: Vec::new(),
-            };
+            let positions = positions(rules, tails, missing, before.checked_at);
             // The time alone is not worth a write.
             let is_written = is_urgent || positions != *before;
             Positions {
@@ -375,6 +386,21 @@ impl Files {
                 ..positions
             }
         });
+    }
+}
+
+fn positions(
+    rules: &[LogFiles],
+    tails: &[Tail],
+    missing: &[MissingFile],
+    checked_at: Option<u64>,
+) -> Positions {
+    Positions {
+        patterns: rules.iter().map(|rule| rule.path.clone()).collect(),
+        open: tails.iter().map(Tail::saved_position).collect(),
+        missing: missing.to_vec(),
+        checked_at,
+        files: Vec::new(),
     }
 }
 

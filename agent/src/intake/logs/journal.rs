@@ -11,7 +11,7 @@ use metaflow_intake_formats::host::{JOURNAL_FIELDS, journal};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_BYTES, Context, POLL_INTERVAL, Saved, SenderClock};
+use super::{BATCH_BYTES, Context, POLL_INTERVAL, Saved};
 use crate::config::Logs;
 use crate::{clock, watchdog};
 
@@ -38,8 +38,8 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(config: &Logs, path: PathBuf) -> Self {
-        let saved = Saved::<Position>::load(path);
+    pub(super) fn new(config: &Logs, path: PathBuf, context: &Context) -> Self {
+        let saved = Saved::<Position>::load(path, context);
         let mut position = saved.value.clone();
         if position == Position::default() {
             position.since = if config.read_existing { 1 } else { clock::host_now() / 1_000_000 };
@@ -113,7 +113,6 @@ impl Journal {
         let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
         while !context.stop.is_cancelled() {
             watchdog::beat();
-            // Stored entries are read again if the agent is killed before this.
             self.saved.save(true, |_| self.position.clone());
             let (started, before, mut has_ended) = (Instant::now(), buffer.len(), false);
             while !has_ended && buffer.len() - before < BATCH_BYTES && started.elapsed() < POLL_INTERVAL {
@@ -149,8 +148,10 @@ impl Journal {
                 None => context.count_lost(1),
             }
         }
-        if let Some(cursor) = last.filter(|_| context.store("journal", SenderClock::Host, &groups)) {
-            self.position.cursor = cursor;
+        if let Some(position) = last.map(|cursor| Position { cursor, ..self.position })
+            && self.saved.advance(context, "journal", &groups, position.clone())
+        {
+            self.position = position;
         }
     }
 }
@@ -170,7 +171,7 @@ mod tests {
     #[test]
     fn the_rest_of_the_previous_boot_is_read() {
         let mut it = Fixture::new("*.log", "");
-        let mut journal = Journal::new(&Logs::default(), it.path("position"));
+        let mut journal = Journal::new(&Logs::default(), it.path("position"), &it.context);
         (journal.command, journal.position.cursor) =
             (&["sh", "-c", JOURNALCTL, "journalctl"], "1".to_owned());
         assert_eq!(journal.read(&it.context).unwrap_err().to_string(), "it has exited");

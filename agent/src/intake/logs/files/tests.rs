@@ -34,6 +34,18 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let pattern = directory.path().join(pattern);
         let config = Config::parse(&format!("[[logs.files]]\npath = {pattern:?}\n{rule}")).unwrap();
+        Self::open(directory, config)
+    }
+
+    /// Closes the spool, and opens it again after `change`.
+    fn reopen(self, change: impl FnOnce(&Path)) -> Self {
+        let Self { directory, config, spool, context, last_seq: _ } = self;
+        drop((spool, context));
+        change(&directory.path().join("data"));
+        Self::open(directory, config)
+    }
+
+    fn open(directory: tempfile::TempDir, config: Config) -> Self {
         let spool = Spool::open(spool::Config::new(directory.path().join("data"), 1 << 30), 1).unwrap().0;
         let spool = SharedSpool::new(spool);
         let sink = Sink::new(spool.clone(), watch::channel(Arc::new(config.clone())).1, Arc::default());
@@ -71,7 +83,7 @@ impl Fixture {
     }
 
     fn start(&self) -> Files {
-        let mut files = Files::new(&self.config.logs, self.path("data/log-positions"));
+        let mut files = Files::new(&self.config.logs, self.path("data/log-positions"), &self.context);
         files.start(&self.context);
         files
     }
@@ -138,6 +150,37 @@ fn no_line_is_repeated_after_a_kill_or_after_its_file_was_missing_for_days() {
     it.append("unmounted/app.log", "two\n");
     fs::rename(it.path("unmounted"), it.path("mount")).unwrap();
     assert_eq!(it.read(&mut files, 5), ["two"]);
+}
+
+#[test]
+fn a_kill_while_records_are_spooled_neither_repeats_nor_loses_them() {
+    for were_spooled in [true, false] {
+        let mut it = Fixture::new("*.log", "");
+        let mut files = it.start();
+        let before = fs::read(it.path("data/log-positions")).unwrap();
+        it.append("app.log", "one\n");
+        assert_eq!(it.read(&mut files, 5), ["one"]);
+        it = it.reopen(|data| {
+            fs::rename(data.join("log-positions"), data.join("log-positions.next")).unwrap();
+            fs::write(data.join("log-positions"), before).unwrap();
+            if !were_spooled {
+                fs::remove_dir_all(data.join("spool")).unwrap();
+            }
+        });
+        it.append("app.log", "two\n");
+        files = it.start();
+        assert_eq!(it.read(&mut files, 5), ["one", "two"], "{were_spooled}");
+    }
+}
+
+#[test]
+fn a_rule_whose_directory_is_missing_is_reported() {
+    let it = Fixture::new("shop/*/*.log", "");
+    it.start();
+    assert!(it.context.sink.metrics.take_unreported_error().ends_with("/shop does not exist"));
+    fs::create_dir(it.path("shop")).unwrap();
+    it.start();
+    assert_eq!(it.context.sink.metrics.take_unreported_error(), "");
 }
 
 #[test]
@@ -259,6 +302,7 @@ fn a_position_stays_until_its_records_are_durable() {
 #[test]
 fn links_and_special_files_are_not_read() {
     let mut it = Fixture::new("logs/*/*.log", "");
+    fs::create_dir(it.path("logs")).unwrap();
     let mut files = it.start();
     it.append("private/a.log", "secret\n");
     it.append("private/b.log", "secret\n");
