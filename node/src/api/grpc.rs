@@ -20,7 +20,7 @@ mod sync;
 
 use std::sync::Arc;
 
-use futures::stream::BoxStream;
+use futures::{StreamExt as _, stream::BoxStream};
 use metaflow_actors::controller::Controller;
 use metaflow_actors::controller::groups::Registry;
 use metaflow_actors::ingester::Ingester;
@@ -36,7 +36,7 @@ use metaflow_wire::{
 };
 use tokio::net::TcpListener;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use tonic::{Request, Response, Status, Streaming, service::Routes};
+use tonic::{Code, Request, Response, Status, Streaming, service::Routes};
 
 use crate::api::connections::ListenerSettings;
 use crate::api::receivers::{Receivers, SenderAddress};
@@ -129,8 +129,18 @@ impl AgentService for Service {
     ) -> Result<Response<Self::SyncStream>, Status> {
         let grant = self.0.authorize(&request)?;
         let (admitted, caller) = (admitted(&request)?, Caller::from_request(&request)?);
+        let (address, refused) = (request.extensions().get().copied(), self.0.metrics.agents.clone());
         let responses = sync::responses(Arc::clone(&self.0), request.into_inner(), admitted, caller.clone());
-        Ok(Response::new(until_revoked(responses, grant, caller)))
+        let responses = responses.enumerate().map(move |(position, response)| {
+            // These are the responses to a Hello that the agent cannot resolve by itself.
+            if let (0, Err(status), Some(SenderAddress(address))) = (position, &response, &address)
+                && matches!(status.code(), Code::InvalidArgument | Code::ResourceExhausted)
+            {
+                refused.record(&Principal::address(*address), status.message());
+            }
+            response
+        });
+        Ok(Response::new(until_revoked(responses.boxed(), grant, caller)))
     }
 
     async fn ingest(

@@ -23,12 +23,13 @@ use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::overrides;
 use metaflow_api::agents::{Agent, MissingNode};
 use metaflow_api::groups::ChangeResult;
-use metaflow_wire::{AgentState, ListAgentsRequest};
+use metaflow_wire::{AgentState, ListAgentsRequest, ListAgentsResponse};
 use tonic::Status;
 
 use crate::clock;
 use crate::cluster::peers::Peers;
 use crate::monitoring::events::{self, Events};
+use crate::monitoring::offenses::Offenses;
 
 pub(crate) use agent::matches_name;
 pub(crate) use clones::{ADVICE as CLONES_ADVICE, clones, format_hosts};
@@ -38,6 +39,8 @@ pub(crate) use search::search;
 pub(crate) const AGENTS_PER_MESSAGE: usize = 2_000;
 /// Timeout for another node to send its full agent list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// An agent that is refused tries again well within this time.
+const REFUSAL_SECONDS: u32 = 60;
 
 /// Clones share their state.
 #[derive(Clone)]
@@ -49,6 +52,8 @@ pub(crate) struct Fleet {
     pub(crate) tap: Arc<Tap>,
     pub(crate) peers: Peers,
     pub(crate) events: Events,
+    /// The clients that this node's port for agents has refused.
+    pub(crate) refused: Offenses,
 }
 
 /// The agents of all nodes, sorted by ID, and the nodes that did not respond.
@@ -56,6 +61,8 @@ pub(crate) struct Fleet {
 pub(crate) struct ClusterAgents {
     pub(crate) agents: Vec<Agent>,
     pub(crate) missing: Vec<MissingNode>,
+    /// The nodes that are refusing agents, each with its [`Fleet::local_refusals`].
+    pub(crate) refusals: Vec<(NodeId, String)>,
 }
 
 impl Fleet {
@@ -66,6 +73,12 @@ impl Fleet {
         Ok(agents.into_iter().map(agent::to_wire).collect())
     }
 
+    /// The addresses whose agents this node is refusing, with the causes. Nothing else is known of those.
+    pub(crate) fn local_refusals(&self) -> String {
+        let recent = self.refused.within(REFUSAL_SECONDS);
+        recent.map(|(count, list)| format!("{count} address(es): {list}")).unwrap_or_default()
+    }
+
     /// All agents in the cluster.
     pub(crate) async fn agents(&self) -> Result<ClusterAgents, Status> {
         self.agents_with_timeout(LIST_TIMEOUT).await
@@ -73,7 +86,7 @@ impl Fleet {
 
     /// Like `agents`. Nodes that take longer than `timeout` count as missing.
     pub(crate) async fn agents_with_timeout(&self, timeout: Duration) -> Result<ClusterAgents, Status> {
-        let own = self.local_agents().await?.into_iter().map(|state| (self.own, state)).collect();
+        let own = ListAgentsResponse { agents: self.local_agents().await?, refused: self.local_refusals() };
         let others = self.peers.others();
         let requests = others.into_iter().map(async |(node, address)| {
             let response = tokio::time::timeout(timeout, self.fetch_agents(address)).await;
@@ -84,28 +97,32 @@ impl Fleet {
                     address,
                     reason: status.message().to_owned(),
                 })
-                .map(|states| states.into_iter().map(|state| (node, state)).collect())
+                .map(|list| (node, list))
         });
-        let responses: Vec<Result<Vec<_>, MissingNode>> = futures::future::join_all(requests).await;
-        let (mut reported, mut missing) = (vec![own], Vec::new());
-        for response in responses {
+        let responses = futures::future::join_all(requests).await;
+        let (mut reported, mut missing, mut refusals) = (vec![], vec![], vec![]);
+        for response in [Ok((self.own, own))].into_iter().chain(responses) {
             match response {
-                Ok(states) => reported.push(states),
+                Ok((node, ListAgentsResponse { agents, refused })) => {
+                    reported.extend(agents.into_iter().map(|state| (node, state)));
+                    refusals.extend((!refused.is_empty()).then_some((node, refused)));
+                }
                 Err(node) => missing.push(node),
             }
         }
         let groups = self.registry.groups();
-        Ok(ClusterAgents { agents: agent::merged(reported.into_iter().flatten(), &groups), missing })
+        Ok(ClusterAgents { agents: agent::merged(reported.into_iter(), &groups), missing, refusals })
     }
 
-    async fn fetch_agents(&self, address: SocketAddr) -> Result<Vec<AgentState>, Status> {
+    async fn fetch_agents(&self, address: SocketAddr) -> Result<ListAgentsResponse, Status> {
         let mut client = self.peers.fleet(address)?;
         let mut stream = client.list_agents(ListAgentsRequest {}).await?.into_inner();
-        let mut states = Vec::new();
+        let mut list = ListAgentsResponse::default();
         while let Some(part) = stream.message().await? {
-            states.extend(part.agents);
+            list.agents.extend(part.agents);
+            list.refused += &part.refused;
         }
-        Ok(states)
+        Ok(list)
     }
 
     /// Applies a change, or only previews its effect if `is_dry_run` is set.

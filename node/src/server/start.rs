@@ -31,7 +31,6 @@ use crate::cluster::membership::{Load, Membership};
 use crate::cluster::peers::Peers;
 use crate::cluster::{drain, placement, removals};
 use crate::config::{self, Config};
-use crate::monitoring::events::Events;
 
 /// Time for agents to read their final acknowledgments.
 const STREAM_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,7 +103,7 @@ pub(super) async fn start(
     let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
     pipeline.dictionary.records().set_cluster(Arc::new(peers.clone()));
-    let fleet = build_fleet(own, &pipeline, &peers, &wiring.events);
+    let fleet = build_fleet(own, &pipeline, &peers, wiring);
     later_fleet.get_or_init(|| fleet.clone());
     let replication = tokio::spawn(peers.clone().replicate(pipeline.dictionary.clone()));
     let rollouts = tokio::spawn(fleet.clone().watch_rollouts());
@@ -185,7 +184,7 @@ fn build_receivers(
     Arc::new(Receivers::new(config, secret, pipeline, wiring.http.metrics.receivers().clone()))
 }
 
-fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events) -> Fleet {
+fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, wiring: &Wiring) -> Fleet {
     Fleet {
         own,
         registry: pipeline.registry.clone(),
@@ -193,7 +192,8 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events)
         dictionary: pipeline.dictionary.clone(),
         tap: Arc::clone(&pipeline.tap),
         peers: peers.clone(),
-        events: events.clone(),
+        events: wiring.events.clone(),
+        refused: wiring.http.metrics.refused_agents().clone(),
     }
 }
 

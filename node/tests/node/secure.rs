@@ -151,8 +151,10 @@ async fn clients_need_a_certificate_and_a_token() {
     check_requests(&node).await;
     check_commands(&node).await;
 
-    let doctor = node.try_get("/v1/doctor", Some(&node.admin)).await.unwrap();
-    assert!(doctor.contains("127.0.0.1 (no TLS, no valid client certificate"), "{doctor}");
+    for path in ["/v1/doctor", metaflow_api::endpoints::CLUSTER_AGENTS.path] {
+        let body = node.try_get(path, Some(&node.admin)).await.unwrap();
+        assert!(body.contains("127.0.0.1 (no TLS, no valid client certificate"), "{body}");
+    }
 
     let metrics = node.try_get("/metrics", Some(&node.read)).await.unwrap();
     for name in [

@@ -110,6 +110,7 @@ fn render_list(
 ) -> Result<String, Failure> {
     let agents = &objects(agents);
     if !matches!(format, Format::Table | Format::Wide) {
+        warnings.iter().for_each(|warning| crate::client::warn(warning));
         return list(agents, &COLUMNS, format);
     }
     let mut text = if agents.is_empty() { "no agents\n".to_owned() } else { list(agents, &COLUMNS, format)? };

@@ -37,7 +37,8 @@ impl FleetService for Service {
         let agents = self.fleet.local_agents().await?;
         let parts: Vec<_> = agents
             .chunks(AGENTS_PER_MESSAGE)
-            .map(|agents| Ok(ListAgentsResponse { agents: agents.to_vec() }))
+            .map(|agents| Ok(ListAgentsResponse { agents: agents.to_vec(), refused: String::new() }))
+            .chain([Ok(ListAgentsResponse { agents: vec![], refused: self.fleet.local_refusals() })])
             .collect();
         Ok(Response::new(Box::pin(futures::stream::iter(parts))))
     }

@@ -73,11 +73,8 @@ mod tests {
             let state = AgentState { agent_id, hello: Some(hello), silent_ms, ..AgentState::default() };
             (NodeId::new(node).unwrap(), state)
         });
-        ClusterAgents { agents: merged(states, &Groups::default()), missing: vec![] }.describe_silent(
-            &Groups::default(),
-            Duration::ZERO,
-            has_dead_nodes,
-        )
+        ClusterAgents { agents: merged(states, &Groups::default()), missing: vec![], refusals: vec![] }
+            .describe_silent(&Groups::default(), Duration::ZERO, has_dead_nodes)
     }
 
     #[test]
@@ -98,7 +95,7 @@ mod tests {
         let (groups, hello) = (Groups::default(), Hello { hostname: "a".to_owned(), ..Hello::default() });
         let restored = AgentState { agent_id: 1, hello: Some(hello), ..AgentState::default() };
         let agents = merged([(NodeId::new(1).unwrap(), restored)].into_iter(), &groups);
-        let agents = ClusterAgents { agents, missing: vec![] };
+        let agents = ClusterAgents { agents, missing: vec![], refusals: vec![] };
         assert_eq!([Duration::ZERO, RECONNECT_TIME].map(|it| agents.silent(&groups, it).len()), [0, 1]);
     }
 }

@@ -58,6 +58,7 @@ impl Member {
             tap: Arc::default(),
             peers: Peers::new(own, receiver, None, None),
             events: Events::default(),
+            refused: crate::monitoring::offenses::Offenses::default(),
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -209,7 +210,9 @@ async fn any_node_lists_all_agents_and_reports_unresponsive_nodes() {
     })
     .await;
     nodes[1].agent("machine-1", first, 0).await;
+    nodes[1].fleet.refused.record(&metaflow_quota::Principal::address([10, 0, 0, 7].into()), "no TLS");
     let gathered = nodes[0].fleet.agents().await.unwrap();
+    assert_eq!(gathered.refusals, [(nodes[1].fleet.own, "1 address(es): 10.0.0.7 (no TLS)".to_owned())]);
     let seen: Vec<_> = gathered.agents.iter().map(|agent| (agent.agent_id, agent.node_id)).collect();
     assert_eq!(seen, BTreeMap::from([(first, 2), (second, 2)]).into_iter().collect::<Vec<_>>());
     assert!(

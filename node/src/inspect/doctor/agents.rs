@@ -25,7 +25,7 @@ pub(super) async fn fleet(fleet: &Fleet, uptime: Duration, has_dead_nodes: bool)
     checks
 }
 
-/// The addresses whose connections to the port for agents were refused. Such an agent is in no list.
+/// The addresses whose connections to the port for agents were refused.
 pub(super) fn refused(offenses: &Offenses) -> Option<Check> {
     let (addresses, list) = offenses.recent()?;
     Some(Check::warn(

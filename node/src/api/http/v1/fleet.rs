@@ -60,7 +60,11 @@ async fn agents(fleet: Fleet, State(cluster): State<ClusterClient>, filter: Quer
     match gather(&fleet).await {
         Ok(gathered) => {
             let clones = clones(&gathered.agents).into_iter();
-            let warnings = clones.map(|clones| format!("{clones}: {CLONES_ADVICE}")).collect();
+            let refusals = gathered.refusals.iter().map(|(node, refused)| {
+                format!("node {} refuses the agents at {refused}; their logs have the fix", node.get())
+            });
+            let warnings =
+                clones.map(|clones| format!("{clones}: {CLONES_ADVICE}")).chain(refusals).collect();
             let (page, counts) = search(gathered.agents, &filter, &groups);
             let agents = with_node_names(&cluster, page.into_iter());
             json(StatusCode::OK, &AgentsResponse { agents, missing: gathered.missing, warnings, counts })
