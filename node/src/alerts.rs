@@ -9,6 +9,7 @@ mod checks;
 mod delivery;
 mod detector;
 mod group;
+mod late;
 mod notifier;
 mod outage;
 mod queries;

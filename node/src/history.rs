@@ -42,6 +42,8 @@ pub(crate) struct Status {
     pub(crate) notes: Vec<String>,
     /// Whether that round may have lacked rows.
     pub(crate) is_partial: bool,
+    /// The rows that had arrived late by this time have been examined.
+    pub(crate) late_rows_until: u32,
     /// Why the latest round failed.
     pub(crate) error: String,
 }

@@ -1,6 +1,7 @@
 //! A diagnosis on the real engine: its selections are valid, and their rows lead to the causes.
 
 mod objectives;
+mod risks;
 
 use metaflow_api::diagnosis::{Cause, ChangeKind, ChangesRequest, State};
 use metaflow_api::incidents::{Deployment, Period};

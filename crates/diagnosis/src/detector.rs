@@ -23,7 +23,7 @@ use crate::incident::{Acceptance, Record};
 use crate::objectives::{Book, Burning};
 use crate::read::Reader;
 use crate::report::Report;
-use crate::risk::{Memo, Risk};
+use crate::risk::{Memo, Risk, Risks};
 use crate::series::{Series, Side, Window, join_ranges};
 use crate::survey;
 
@@ -55,7 +55,7 @@ pub struct Detector {
     trends: Trends,
     days: Days,
     /// The latest look at risks, and its time.
-    risks: (u32, Vec<Risk>),
+    risks: (u32, Risks),
     explanations: BTreeMap<String, Explained>,
     /// The time up to which deployments have been reported.
     deployments_until: u32,
@@ -76,6 +76,8 @@ pub struct Round {
     /// The start of the last bucket in which each examined service had requests or failed connections.
     pub(crate) last_attempts: BTreeMap<String, u32>,
     pub(crate) memos: Vec<Memo>,
+    /// See [`Risks::cleared`].
+    pub(crate) cleared_risks: BTreeSet<String>,
     /// The new display names of the incidents' services, by their old ones.
     pub(crate) renamed: BTreeMap<String, String>,
 }
@@ -180,13 +182,14 @@ impl Detector {
         let report = Report { graph: &graph, nodes: &nodes, explanations: &explanations };
         let mut names = BTreeSet::from_iter(recent.services.keys().map(String::as_str));
         suspects.left_out.iter().for_each(|name| _ = names.remove(name));
-        let mut round = conclude(&report, names, &self.risks.1, end);
+        let mut round = conclude(&report, names, &self.risks.1.found, end);
         (round.diagnosis.time, round.diagnosis.notes) = (time, reader.notes());
         round.diagnosis.notes.extend(self.trends.notes.iter().cloned());
         Ok(Round {
             burning: self.trends.burning.clone(),
             interval_seconds,
             has_spans: recent.has_spans,
+            cleared_risks: self.risks.1.cleared.clone(),
             ..round
         })
     }

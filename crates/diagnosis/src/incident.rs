@@ -133,6 +133,20 @@ impl Record {
         (self.is_server && self.memo.is_none() && end.is_none()).then_some(&finding.service)
     }
 
+    /// Whether both are about one problem, although they were found separately.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let reaches = |one: &Incident, next: &Incident| {
+            one.end.is_none_or(|end| next.start <= end.saturating_add(REOPEN_SECONDS))
+        };
+        let hurts = |one: &Incident, name: &String| one.impact.iter().any(|impact| impact.service == *name);
+        let (own, theirs) = (&self.incident, &other.incident);
+        let is_same = match (&self.memo, &other.memo) {
+            (None, None) => hurts(own, &theirs.finding.service) || hurts(theirs, &own.finding.service),
+            _ => own.finding.subject == theirs.finding.subject,
+        };
+        is_same && reaches(own, theirs) && reaches(theirs, own)
+    }
+
     /// Whether nothing is known of its service since it was last bad. Silence is no recovery.
     fn is_silent(&self, round: &Round) -> bool {
         self.awaited_service().is_some_and(|service| !self.has_new_attempts(service, round))
@@ -317,7 +331,9 @@ pub fn advance(
     for (_, record) in unmatched.filter(|(_, it)| it.incident.end.is_none()) {
         let root = record.incident.finding.service.clone();
         let owner = owners.get(&root).filter(|_| record.memo.is_none());
-        if owner.is_none() && record.is_silent(round) && !makes_room(record) {
+        let is_at_risk =
+            record.memo.as_ref().is_some_and(|memo| !round.cleared_risks.contains(&memo.subject));
+        if owner.is_none() && (record.is_silent(round) || is_at_risk) && !makes_room(record) {
             continue;
         }
         if owner.is_none() && record.memo.is_none() && round.symptoms.contains_key(&root) {

@@ -10,6 +10,7 @@
 //! `objectives`. `graph` follows their symptoms to the deepest services that explain them, `cause` examines
 //! those, and `report` words the findings. `risk` adds what requests do not show yet. The [`Detector`] runs
 //! these steps, in the background and on request alike, and `incident` turns its rounds into records.
+//! `replay` has them repeated for minutes whose rows arrived late.
 //!
 //! Each step is a function of what `read` has loaded through a [`Source`] and of the open incidents. The
 //! crate has no clock, runtime or I/O.
@@ -23,6 +24,7 @@ mod health;
 pub mod incident;
 pub mod objectives;
 mod read;
+pub mod replay;
 mod report;
 mod risk;
 mod samples;

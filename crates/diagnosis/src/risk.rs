@@ -3,6 +3,8 @@
 pub(crate) mod backlog;
 pub(crate) mod capacity;
 
+use std::collections::BTreeSet;
+
 use metaflow_api::diagnosis::Finding;
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +13,14 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Risk {
     pub(crate) finding: Finding,
     pub(crate) memo: Memo,
+}
+
+/// One look at all resources and queues.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Risks {
+    pub(crate) found: Vec<Risk>,
+    /// The subjects of the known risks that recent data shows to be over. Silence is no recovery.
+    pub(crate) cleared: BTreeSet<String>,
 }
 
 /// What its incident keeps, so that the next look judges it by the same standard.

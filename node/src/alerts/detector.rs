@@ -15,6 +15,7 @@ use metaflow_query::rollup::{Freshness, Progress};
 use metaflow_quota::Principal;
 use tokio::time::{Instant, sleep};
 
+use super::late::LateRounds;
 use super::outage::{CATCH_UP_SECONDS_MAX, Outage};
 use super::{Context, Source, TICK, gaps};
 use crate::clock;
@@ -51,6 +52,7 @@ fn may_follow_outage(progress: Option<Progress>, owned_since: u32, now: u32) -> 
 pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
     let (mut detector, mut next, mut failure) = (Detector::default(), Instant::now(), None);
     let (mut outage, owned_since) = (Outage::default(), clock::seconds());
+    let mut late = LateRounds::default();
     while ctx.owns(ID) {
         if Instant::now() < next {
             sleep(TICK).await;
@@ -68,6 +70,7 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
         let interval = Duration::from_secs(outcome.as_ref().map_or(0, |it| it.round.interval_seconds.into()));
         let pause = interval.max((started.elapsed() * PAUSE_FACTOR).clamp(RETRY_INTERVAL, PAUSE_MAX));
         let error = outcome.as_ref().err().cloned();
+        let is_complete = outcome.as_ref().is_ok_and(|it| it.gaps.is_empty());
         let written = History::of(&ctx.fleet).run(move |history| store(history, outcome, now)).await;
         let error = error.or_else(|| written.as_ref().err().cloned());
         if let Some(error) = error.as_ref().filter(|_| failure.is_none()) {
@@ -76,6 +79,12 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
         // Anti-entropy brings it to the nodes that do not respond.
         ctx.fleet.peers.broadcast(written.unwrap_or_default()).await;
         (next, failure) = (Instant::now() + pause, error);
+        // The past gets the start of the pause, so that it does not delay the next round.
+        if is_complete
+            && let Err(error) = Box::pin(late.run(&ctx, now, Instant::now() + pause / PAUSE_FACTOR)).await
+        {
+            tracing::warn!(error, "failed to detect incidents in late rows");
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! The detector, its incidents and objectives, on a node that gets only spans and metrics.
 
+mod slow;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use axum::{Json, Router, routing::post};

@@ -12,7 +12,7 @@ use crate::health::trend::{self, Minute, Target};
 use crate::health::{Signal, Symptom};
 use crate::objectives::{self, Book, Burning, SLOW_BURN};
 use crate::read::{CANDIDATES_MAX, Reader};
-use crate::risk::{Risk, backlog, capacity};
+use crate::risk::{Risks, backlog, capacity};
 use crate::survey::{self, Outline};
 
 /// How long the survey's older hours are reused. They only have to be roughly right.
@@ -182,7 +182,7 @@ pub(super) async fn risks<S: Source>(
     reader: &Reader<'_, S>,
     context: &Context,
     end: u32,
-) -> Result<Vec<Risk>, S::Error> {
+) -> Result<Risks, S::Error> {
     let known = Vec::from_iter(context.incidents.iter().filter_map(|it| it.memo.as_ref()));
     let hosts =
         BTreeSet::from_iter(known.iter().map(|memo| memo.host.clone()).filter(|host| !host.is_empty()));
@@ -192,15 +192,25 @@ pub(super) async fn risks<S: Source>(
     if risks.len() as u64 >= CANDIDATES_MAX {
         reader.note("more resources may be running out than were examined".to_owned());
     }
-    for (queue, memo) in queues
-        .iter()
-        .filter_map(|it| Some((it, it.behind(&known, end)?)))
-        .take(QUEUES_MAX)
-        .collect::<Vec<_>>()
-    {
+    let (mut behind, mut measured) = (vec![], BTreeSet::new());
+    for queue in queues.iter().filter(|queue| queue.is_current(end)) {
+        match queue.behind(&known, end) {
+            Some(memo) => behind.push((queue, memo)),
+            None => _ = measured.insert(queue.name()),
+        }
+    }
+    behind.truncate(QUEUES_MAX);
+    for (queue, memo) in behind {
         risks.push(queue.risk(memo, reader.consumer(queue).await?, end));
     }
     risks.extend(backlog::lagging(&lags, &known, end));
+    let reported = reader.reported_lags(known.iter().any(|memo| memo.host.is_empty())).await?;
+    measured.extend(reported.iter().map(backlog::lag_subject));
+    let cleared = known.iter().filter(|memo| {
+        (measured.contains(&memo.subject) || capacity::is_measured(&resources, &memo.host, end))
+            && risks.iter().all(|risk| risk.memo.subject != memo.subject)
+    });
+    let cleared = cleared.map(|memo| memo.subject.clone()).collect();
     risks.retain(|risk| context.acceptances.iter().all(|it| it.subject != risk.memo.subject));
-    Ok(risks)
+    Ok(Risks { found: risks, cleared })
 }

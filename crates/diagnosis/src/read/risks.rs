@@ -10,7 +10,7 @@ use metaflow_schema::enums::L7Protocol;
 
 use super::{Reader, SERIES_ROWS_MAX, difference, exceeds, step, sum, within};
 use crate::Source;
-use crate::risk::backlog::{DELIVERIES, LAG_METRICS, PUBLICATIONS, Queue};
+use crate::risk::backlog::{CONSUMER_LABELS, DELIVERIES, LAG_METRICS, PUBLICATIONS, Queue, TOPIC_LABELS};
 use crate::risk::capacity::{FORECAST_SECONDS, Resources, USED_SHARE_MIN};
 use crate::samples::{self, HOST_RESOURCES, LIMITS, Limit, OWNER_LABELS, Samples};
 
@@ -135,9 +135,8 @@ impl<S: Source> Reader<'_, S> {
 
     /// The series of exporters and SDKs that say how far a consumer is behind, if they are large.
     pub(crate) async fn lags(&self) -> Result<Vec<Samples>, S::Error> {
-        let selection = Selection::new("samples")
-            .range(self.since(self.end.saturating_sub(120)))
-            .filter(field("metric").is_in(LAG_METRICS))
+        let selection = self
+            .latest_lags()
             .group_by([field("series_id")])
             .having(Expr::from(Aggregate::Max("value".into())).compare(Operator::GreaterEqual, 30))
             .order_by_descending(Aggregate::Max("value".into()))
@@ -150,6 +149,27 @@ impl<S: Source> Reader<'_, S> {
             [field("metric").is_in(LAG_METRICS), field("series_id").is_in(ids.iter().map(|(id,)| *id))];
         let period = self.end.saturating_sub(QUEUE_SECONDS)..self.end.saturating_add(1);
         self.samples(Predicate::All(wanted.into()), &[period]).await
+    }
+
+    /// The consumers and topics whose lag is reported, however small. They have no points.
+    pub(crate) async fn reported_lags(&self, is_needed: bool) -> Result<Vec<Samples>, S::Error> {
+        let labels = || CONSUMER_LABELS.into_iter().chain(TOPIC_LABELS);
+        let selection = self
+            .latest_lags()
+            .group_by(["metric", "auto_service"].map(field))
+            .group_by(labels().map(|name| field(format!("label.{name}"))))
+            .limit(SERIES_ROWS_MAX);
+        let rows: Vec<[String; 8]> = self.rows_if(is_needed, selection).await?;
+        let convert = |[metric, service, values @ ..]: [String; 8]| {
+            let labels = labels().map(str::to_owned).zip(values).collect();
+            Samples { metric, service, labels, ..Samples::default() }
+        };
+        Ok(rows.into_iter().map(convert).collect())
+    }
+
+    fn latest_lags(&self) -> Selection {
+        let range = self.since(self.end.saturating_sub(120));
+        Selection::new("samples").range(range).filter(field("metric").is_in(LAG_METRICS))
     }
 }
 

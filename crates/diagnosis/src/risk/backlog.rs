@@ -21,8 +21,8 @@ pub(crate) const LAG_METRICS: [&str; 6] = [
     "rabbitmq_queue_messages_ready",
     "jetstream_consumer_num_pending",
 ];
-const CONSUMER_LABELS: [&str; 3] = ["consumergroup", "group", "consumer_name"];
-const TOPIC_LABELS: [&str; 3] = ["topic", "queue", "stream_name"];
+pub(crate) const CONSUMER_LABELS: [&str; 3] = ["consumergroup", "group", "consumer_name"];
+pub(crate) const TOPIC_LABELS: [&str; 3] = ["topic", "queue", "stream_name"];
 /// A smaller backlog is a batch on its way.
 const MESSAGES_MIN: f64 = 30.0;
 const BEHIND_SECONDS_MIN: f64 = 45.0;
@@ -39,15 +39,19 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let broker = plain(&self.broker);
         if self.topic.is_empty() { broker } else { format!("{} on {broker}", code(&self.topic)) }
+    }
+
+    pub(crate) fn is_current(&self, end: u32) -> bool {
+        self.minutes.last_key_value().is_some_and(|(time, _)| time + 300 >= end)
     }
 
     /// The memo of its backlog, if deliveries have been too few for the last minutes, or are catching up.
     pub(crate) fn behind(&self, known: &[&Memo], end: u32) -> Option<Memo> {
         let minutes = Vec::from_iter(self.minutes.iter().map(|(time, counts)| (*time, *counts)));
-        minutes.last().filter(|(time, _)| time + 300 >= end)?;
+        self.is_current(end).then_some(())?;
         let total =
             |part: &[(u32, [f64; 2])], at: usize| part.iter().map(|(_, counts)| counts[at]).sum::<f64>();
         if let Some(memo) = known.iter().find(|memo| memo.subject == self.name()) {
@@ -117,13 +121,11 @@ impl Queue {
 pub(crate) fn lagging(all: &[Samples], known: &[&Memo], end: u32) -> Vec<Risk> {
     let mut groups: BTreeMap<(&str, &str), Vec<&Samples>> = BTreeMap::new();
     for series in all {
-        let label = |names: [&str; 3]| names.into_iter().map(|it| series.label(it)).find(|it| !it.is_empty());
-        let consumer = label(CONSUMER_LABELS).unwrap_or(&series.service);
-        groups.entry((consumer, label(TOPIC_LABELS).unwrap_or(&series.metric))).or_default().push(series);
+        groups.entry(consumer_and_topic(series)).or_default().push(series);
     }
     let judge = |((consumer, topic), partitions): ((&str, &str), Vec<&Samples>)| {
         let points = crate::samples::summed(partitions.iter().map(|it| it.points.clone()));
-        let (subject, (_, now)) = (format!("{} of {}", code(topic), plain(consumer)), *points.last()?);
+        let (subject, (_, now)) = (lag_subject(partitions[0]), *points.last()?);
         let memo = match known.iter().find(|memo| memo.subject == subject) {
             Some(memo) => (*memo).clone(),
             None => growth(&points, end).map(|(since, usual)| Memo {
@@ -140,6 +142,16 @@ pub(crate) fn lagging(all: &[Samples], known: &[&Memo], end: u32) -> Vec<Risk> {
         (now >= 2.0 * memo.usual + MESSAGES_MIN).then(|| risk(consumer.to_owned(), evidence, memo))
     };
     groups.into_iter().filter_map(judge).collect()
+}
+
+pub(crate) fn lag_subject(series: &Samples) -> String {
+    let (consumer, topic) = consumer_and_topic(series);
+    format!("{} of {}", code(topic), plain(consumer))
+}
+
+fn consumer_and_topic(series: &Samples) -> (&str, &str) {
+    let label = |names: [&str; 3]| names.into_iter().map(|it| series.label(it)).find(|it| !it.is_empty());
+    (label(CONSUMER_LABELS).unwrap_or(&series.service), label(TOPIC_LABELS).unwrap_or(&series.metric))
 }
 
 /// Since when a lag has risen in every minute, to far above what it reached before, and that earlier level.

@@ -4,6 +4,7 @@ use metaflow_api::diagnosis::{Cause, Evidence, Finding, State};
 
 use super::{Memo, Risk};
 use crate::samples::{self, Gauge, Neighbor, Resource, Samples, gauges};
+use crate::series::ratio;
 use crate::text::{bytes, code, duration, link_for, percent, plain};
 
 /// The spans of growth that a forecast can rest on.
@@ -27,7 +28,7 @@ pub(crate) struct Resources {
 
 pub(crate) fn assess(resources: &Resources, known: &[&Memo], end: u32) -> Vec<Risk> {
     let risk = |gauge: Gauge| {
-        gauge.used.last().filter(|(time, _)| time + 4 * samples::SAMPLE_SECONDS >= end)?;
+        is_current(&gauge.used, end).then_some(())?;
         let (name, share) = (gauge.name(), gauge.now() / gauge.limit);
         let known = known.iter().find(|memo| memo.subject == name);
         let forecast = forecast(&gauge, if known.is_some() { KNOWN_FACTOR } else { 1.0 });
@@ -54,17 +55,33 @@ pub(crate) fn assess(resources: &Resources, known: &[&Memo], end: u32) -> Vec<Ri
     gauges(&resources.samples).into_iter().filter_map(risk).collect()
 }
 
+/// Whether a host has reported enough for a forecast. A resource that it no longer reports is gone.
+pub(crate) fn is_measured(resources: &Resources, host: &str, end: u32) -> bool {
+    let mut current = resources.samples.iter().filter(|it| it.host == host && is_current(&it.points, end));
+    current.any(|series| SPANS_SECONDS.into_iter().any(|span| covering(&series.points, span).is_some()))
+}
+
+fn is_current(points: &[(u32, f64)], end: u32) -> bool {
+    points.last().is_some_and(|(time, _)| time + 4 * samples::SAMPLE_SECONDS >= end)
+}
+
+/// The points of the last seconds, if they cover most of that span.
+fn covering(points: &[(u32, f64)], span: u32) -> Option<&[(u32, f64)]> {
+    let (end, _) = *points.last()?;
+    let points = &points[points.partition_point(|(time, _)| time + span + 5 < end)..];
+    (points.len() > 3 && 5 * (end - points[0].0) >= 4 * span).then_some(points)
+}
+
 /// Since when it has grown steadily, and by how much per second, if that will soon take it to its limit.
 fn forecast(gauge: &Gauge, leniency: f64) -> Option<(u32, f64)> {
     let is_disk = matches!(gauge.resource, Resource::DiskSpace | Resource::Inodes);
-    let (end, now) = *gauge.used.last().filter(|(_, now)| is_disk || *now >= USED_SHARE_MIN * gauge.limit)?;
+    let (_, now) = *gauge.used.last().filter(|(_, now)| is_disk || *now >= USED_SHARE_MIN * gauge.limit)?;
     SPANS_SECONDS.into_iter().find_map(|span| {
-        let points = &gauge.used[gauge.used.partition_point(|(time, _)| time + span + 5 < end)..];
+        let points = covering(&gauge.used, span)?;
         let slope = |from: usize, to: usize| {
             (points[to].1 - points[from].1) / f64::from(points[to].0 - points[from].0)
         };
-        let last =
-            points.len().checked_sub(1).filter(|last| *last >= 3 && 5 * (end - points[0].0) >= 4 * span)?;
+        let last = points.len() - 1;
         let mean = slope(0, last);
         // A step, or growth that levels off, is uneven.
         let is_steady =
@@ -77,8 +94,13 @@ fn forecast(gauge: &Gauge, leniency: f64) -> Option<(u32, f64)> {
 fn finding(gauge: &Gauge, text: String, neighbors: &[Neighbor], memo: &Memo, end: u32) -> Finding {
     let Samples { host, service, .. } = gauge.series;
     let owner = if gauge.is_of_host() || service.is_empty() { host } else { service };
-    let greediest =
-        |metric| samples::greediest(neighbors.iter().filter(|it| it.direction != "read"), host, metric);
+    let (since, first) = gauge.used.first().copied().unwrap_or_default();
+    let growth = ratio(gauge.now() - first, end.saturating_sub(since).into());
+    let greediest = |metric| {
+        let found = samples::greediest(neighbors.iter().filter(|it| it.direction != "read"), host, metric);
+        // The program that causes the growth may not be among those that the agent sees.
+        found.filter(|(_, rates)| growth > 0.0 && rates.during >= growth / 4.0)
+    };
     let culprit = match gauge.resource {
         Resource::DiskSpace | Resource::Inodes => greediest(samples::PROCESS_IO)
             .map(|(name, it)| format!("{} writes most on that host, {}/s", code(name), bytes(it.during))),

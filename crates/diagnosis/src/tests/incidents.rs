@@ -78,6 +78,26 @@ fn an_incident_outlasts_silence_and_ends_with_good_requests_or_an_acceptance() {
 }
 
 #[test]
+fn late_requests_open_their_incident_once_and_it_goes_on_if_it_lasts() {
+    for until in [25.0, 45.0] {
+        let serve = |it: Request| if (ONSET..until).contains(&it.minute) { None } else { around(20.0, it) };
+        let mut timeline = Timeline { is_late: true, ..Timeline::default() };
+        timeline.run(40, |_| 5.0, serve);
+        assert_eq!((timeline.replay(10..15), timeline.records.len()), (10, 0));
+        timeline.replay(18..22);
+        timeline.replay(10..38);
+        timeline.is_late = false;
+        timeline.run(50, |_| 5.0, serve);
+        let [incident] = timeline.incidents()[..] else { panic!("{:#?}", timeline.incidents()) };
+        let (end, failed) = (START + 60 * until as u32, 300 * (until - ONSET) as u64);
+        assert_eq!(
+            (incident.start, incident.end, incident.impact[0].failed),
+            (START + 1_200, Some(end), failed)
+        );
+    }
+}
+
+#[test]
 fn small_steps_and_slow_ramps_are_found() {
     check(1_000.0, 50, 6, |it| around(1_800.0, it));
     check(1.0, 50, 6, |it| around(15.0, it));

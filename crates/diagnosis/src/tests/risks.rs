@@ -1,7 +1,7 @@
 //! Resources that run out, and queues that grow.
 
 use crate::risk::backlog::{Queue, lagging};
-use crate::risk::capacity::{self, Resources};
+use crate::risk::capacity::{self, Resources, is_measured};
 use crate::risk::{Memo, Risk};
 use crate::samples::{Neighbor, PROCESS_IO, Samples};
 
@@ -24,6 +24,10 @@ fn summaries(risks: Vec<Risk>) -> Vec<String> {
 }
 
 fn disk(used_gib: impl Fn(f64) -> f64, known: &[&Memo]) -> Vec<Risk> {
+    capacity::assess(&resources(used_gib), known, END)
+}
+
+fn resources(used_gib: impl Fn(f64) -> f64) -> Resources {
     let labels = |state| [("system_filesystem_mountpoint", "/var"), ("system_filesystem_state", state)];
     let samples = vec![
         series("system_filesystem_usage_bytes", &labels("used"), |it| GIB * used_gib(it)),
@@ -38,7 +42,23 @@ fn disk(used_gib: impl Fn(f64) -> f64, known: &[&Memo]) -> Vec<Risk> {
         during: GIB / 60.0,
         ..Neighbor::default()
     };
-    capacity::assess(&Resources { samples, neighbors: vec![writer] }, known, END)
+    Resources { samples, neighbors: vec![writer] }
+}
+
+#[test]
+fn a_program_that_cannot_explain_the_growth_is_not_named() {
+    let mut resources = resources(|minute| 40.0 + minute);
+    resources.neighbors[0].during = 6_500.0;
+    assert!(summaries(capacity::assess(&resources, &[], END))[0].ends_with("more every minute."));
+}
+
+#[test]
+fn a_host_is_measured_once_it_has_reported_enough_for_a_forecast() {
+    let mut resources = resources(|_| 70.0);
+    assert!(is_measured(&resources, "web-1", END));
+    assert!(!is_measured(&resources, "web-1", END + 150) && !is_measured(&resources, "web-2", END));
+    resources.samples.iter_mut().for_each(|series| series.points.retain(|(time, _)| time + 60 >= END));
+    assert!(!is_measured(&resources, "web-1", END));
 }
 
 #[test]

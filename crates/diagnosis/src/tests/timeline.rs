@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::incidents::Incident;
 
-use crate::Context;
 use crate::cause::Details;
 use crate::detector::{self, slow};
 use crate::graph::Graph;
 use crate::health::trend::{LADDER_MICROS, Minute, Target};
 use crate::incident::{self, Acceptance, Record};
 use crate::objectives::Book;
+use crate::replay::Replay;
 use crate::report::Report;
 use crate::series::{Counts, Side, Sides, bucket};
+use crate::{Context, Round};
 
 pub(super) const START: u32 = 86_400 * 20_000;
 const ROUND_SECONDS: u32 = 30;
@@ -35,6 +36,8 @@ pub(super) struct Timeline {
     pub(super) records: BTreeMap<String, Record>,
     pub(super) acceptances: Vec<Acceptance>,
     pub(super) seconds: u32,
+    /// Whether the requests reach the store too late for the detector's rounds.
+    pub(super) is_late: bool,
     pub(super) sides: BTreeMap<&'static str, Sides>,
     pub(super) minutes: BTreeMap<Target, Vec<Minute>>,
     pub(super) trends: BTreeMap<String, Vec<crate::health::Symptom>>,
@@ -64,7 +67,7 @@ impl Timeline {
                 self.observe(is_rare, serve(Request { minute, is_rare, chance, jitter }));
             }
             self.seconds += 1;
-            if self.seconds % ROUND_SECONDS == 20 {
+            if self.seconds % ROUND_SECONDS == 20 && !self.is_late {
                 self.round();
             }
         }
@@ -99,28 +102,53 @@ impl Timeline {
         }
     }
 
+    /// Examines these minutes again, and returns the number of rounds.
+    pub(super) fn replay(&mut self, minutes: std::ops::Range<u32>) -> usize {
+        let (mut replay, mut rounds) = (Replay::default(), 0);
+        replay.add(minutes.map(|minute| (START + 60 * minute, 1)).collect());
+        while let Some(time) = replay.next_time() {
+            let mut stored = self.context(time);
+            stored.incidents.retain(|record| record.incident.start <= time);
+            let round = self.examine(&replay.context(&stored), time);
+            self.store(replay.apply(&round, &stored, time, self.now()));
+            rounds += 1;
+        }
+        rounds
+    }
+
     fn round(&mut self) {
         let end = self.now() - 1;
-        let incidents = self.records.values().filter(|it| it.is_live(end)).cloned().collect();
-        let context =
-            Context { objectives: self.objectives.clone(), incidents, acceptances: self.acceptances.clone() };
+        let context = self.context(end);
+        let round = self.examine(&context, end);
+        self.store(incident::advance(&context.incidents, &context.acceptances, &round, true, end).0);
+    }
+
+    fn context(&self, time: u32) -> Context {
+        let incidents = self.records.values().filter(|it| it.is_live(time)).cloned().collect();
+        Context { objectives: self.objectives.clone(), incidents, acceptances: self.acceptances.clone() }
+    }
+
+    fn examine(&mut self, context: &Context, end: u32) -> Round {
         let closed = |all: &Vec<Minute>| {
             Vec::from_iter(all.iter().filter(|it| it.time + 60 <= end && it.time + 21_600 > end).copied())
         };
         let minutes = self.minutes.iter().map(|(target, all)| (target.clone(), closed(all))).collect();
         if end % 60 < ROUND_SECONDS {
-            self.trends = slow::by_service(slow::judge(&minutes, &context, end));
+            self.trends = slow::by_service(slow::judge(&minutes, context, end));
         }
         let mut graph = Graph::default();
         for (name, sides) in &self.sides {
             let server =
-                sides.server.range(end.saturating_sub(1_800)..).map(|(time, it)| (*time, *it)).collect();
+                sides.server.range(end.saturating_sub(1_800)..=end).map(|(time, it)| (*time, *it)).collect();
             graph.traffic.entry((*name).to_owned()).or_default().sides = Sides { server, ..Sides::default() };
         }
-        detector::assess(&mut graph, &context, &self.trends, &minutes, &BTreeSet::new(), end);
+        detector::assess(&mut graph, context, &self.trends, &minutes, &BTreeSet::new(), end);
         if !graph.symptoms.is_empty() {
-            graph.traffic.iter_mut().for_each(|(name, it)| it.sides = self.sides[name.as_str()].clone());
-            graph.calls.insert("web".into(), [("api".into(), self.sides["api"].clone())].into());
+            for (name, traffic) in &mut graph.traffic {
+                traffic.sides = self.sides[name.as_str()].clone();
+                traffic.sides.server.retain(|time, _| *time <= end);
+            }
+            graph.calls.insert("web".into(), [("api".into(), graph.traffic["api"].sides.clone())].into());
         }
         let nodes = graph.trace();
         let explain = |name: &str| {
@@ -129,8 +157,11 @@ impl Timeline {
         let explanations =
             detector::candidates(&graph, &nodes, &BTreeSet::new(), None).into_iter().map(explain).collect();
         let report = Report { graph: &graph, nodes: &nodes, explanations: &explanations };
-        let round = detector::conclude(&report, ["api", "web"].into(), &[], end);
-        for record in incident::advance(&context.incidents, &context.acceptances, &round, true, end).0 {
+        detector::conclude(&report, ["api", "web"].into(), &[], end)
+    }
+
+    fn store(&mut self, records: Vec<Record>) {
+        for record in records {
             // As on another node.
             let record: Record = serde_json::from_str(&serde_json::to_string(&record).unwrap()).unwrap();
             self.records.insert(record.incident.id.clone(), record);
