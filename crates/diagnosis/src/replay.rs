@@ -1,6 +1,6 @@
 //! Finds the incidents in rows that arrived after the detector had passed their time.
 //!
-//! A *run* is a series of rounds at past times, with incidents of its own. It covers consecutive late minutes,
+//! A *run* has rounds at past times, and incidents of its own. It covers consecutive late minutes,
 //! and goes on until those incidents have ended or it has reached the present. Only then can they be stored,
 //! because the detector takes any open incident for a current one.
 
@@ -51,7 +51,7 @@ impl Replay {
         Context { incidents: self.records.clone(), ..stored.clone() }
     }
 
-    /// Applies the round for `time`, and returns the incidents to store. `stored` is the context of that time.
+    /// Applies the round for `time`, and returns the incidents to store. `stored` is that time's context.
     pub fn apply(&mut self, round: &Round, stored: &Context, time: u32, now: u32) -> Vec<Record> {
         for changed in incident::advance(&self.records, &stored.acceptances, round, true, time).0 {
             self.records.retain(|record| record.incident.id != changed.incident.id);

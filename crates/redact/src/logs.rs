@@ -114,8 +114,8 @@ impl Edit<'_> {
         is_path.then(|| self.end_of_url(end, true))
     }
 
-    /// A space ends a path, although a file's name may have one: `/var/log/Bearer x.log`. In a sentence, other
-    /// names announce nothing: `/etc/passwd: permission denied`.
+    /// A space ends a path, although a file's name may have one: `/var/log/Bearer x.log`. In a sentence,
+    /// other names announce nothing: `/etc/passwd: permission denied`.
     fn secret_after_path(&mut self, Range { start, end }: Range<usize>) -> Option<Range<usize>> {
         let path = &self.bytes[start..end];
         if self.bytes.get(end) != Some(&b' ') || self.mode != Mode::Label && !path.ends_with(b"/Bearer") {

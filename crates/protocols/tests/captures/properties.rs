@@ -389,6 +389,27 @@ fn check_pairs(connection: &Connection, lossy: &Cutter<'_>) -> Result<(), TestCa
     Ok(())
 }
 
+/// Its small correlation IDs are common within messages, so a mistake needs many more cases to show.
+#[test]
+fn losses_do_not_mispair_kafka_requests() {
+    let mut all = connections("testdata/peers/kafka.pcap");
+    for Connection { turns, .. } in &mut all {
+        turns.truncate(turns.iter().take_while(|turn| turn.bytes.len() < 1_000).count());
+    }
+    let (mut random, mut wrong) = (fastrand::Rng::with_seed(1), vec![]);
+    for case in 0..KAFKA_CASES {
+        let (connection, size_max) = (&all[case % all.len()], [40, 40, 400][case % 3]);
+        let cuts = Vec::from_iter((0..random.usize(1..40)).map(|_| random.usize(1..size_max)));
+        let (snap, lost_every) = (random.usize(20..400), random.usize(0..20));
+        if let Err(error) = check_pairs(connection, &Cutter { cuts: &cuts, snap, lost_every }) {
+            wrong.push(format!("{} {cuts:?} {snap} {lost_every}: {error}", case % all.len()));
+        }
+    }
+    assert!(wrong.is_empty(), "{} cases:\n{}", wrong.len(), wrong.join("\n"));
+}
+
+const KAFKA_CASES: usize = 40_000;
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 

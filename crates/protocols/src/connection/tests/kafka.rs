@@ -6,7 +6,7 @@ fn sized(body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32).to_be_bytes()[..], body].concat()
 }
 
-/// A `Fetch` of version 12 and its response, whose two topics have partitions with this many bytes of records.
+/// A `Fetch` of version 12 and its response, with two topics whose partitions have this many record bytes.
 /// The last partition has the error code.
 fn fetch(partitions: u8, record_bytes: usize, code: u8) -> [Vec<u8>; 2] {
     let length = [0, 7, 14].map(|shift| ((record_bytes + 1) >> shift) as u8 | 0x80);
