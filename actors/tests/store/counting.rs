@@ -2,6 +2,7 @@
 
 mod aliases;
 mod busy_links;
+mod matches;
 mod open_minutes;
 
 use std::collections::BTreeSet;

@@ -56,8 +56,8 @@ fn nat_lookups() -> String {
     match check_translations() {
         Ok(()) => "yes".to_owned(),
         Err(error) => format!(
-            "no ({error}): requests to Kubernetes services and published ports are counted twice; run as \
-             root or grant CAP_NET_ADMIN"
+            "no ({error}): requests to Kubernetes services and published ports may lack their pod or \
+             process; run as root or grant CAP_NET_ADMIN"
         ),
     }
 }

@@ -4,7 +4,9 @@
 
 mod add_up;
 pub mod aliases;
+pub mod matches;
 pub mod observations;
+pub mod sidecars;
 pub mod sides;
 pub mod unreachable;
 

@@ -29,7 +29,7 @@ use metaflow_schema::{
 
 use super::{
     Error, MINUTE, MissingShards, Store, aliases,
-    comparison::{Comparer, Departures},
+    comparison::{self, Comparer, Departures},
     number, qualified, row, rows_disappeared,
     schedule::{self, Inputs, Published},
 };
@@ -74,6 +74,7 @@ pub(super) async fn compute(
     until: u32,
     missing: &MissingShards,
 ) -> Result<usize, Error> {
+    let revised = comparison::with_skewed_minutes(store, revised, until, missing).await?;
     let compared =
         revised.start.saturating_sub(APART_SECONDS)..revised.end.saturating_add(APART_SECONDS).min(until);
     // Taken before anything is read, so that a higher generation has seen at least as much.

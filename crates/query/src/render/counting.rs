@@ -7,6 +7,7 @@
 //! * Where a sidecar's traffic is unreadable, the hops inside its pod stand in. The one from the client has
 //!   the link of a Kubernetes service, which no other row has, so it counts only for edges. The one to the
 //!   server has no client, so it counts only for services, as a third side of the server's pool.
+//! * An observer's rows do not count in the minutes in which the job found them to be [`copies`].
 //! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
 //!   They also name [`clients`] without an agent. The job finds the [`aliases`] that those rules miss.
 //!   Queries read only the [`stand_ins`] among them, which the job has [`recorded`](mod@recorded).
@@ -15,6 +16,7 @@ pub(crate) mod aliases;
 pub(crate) mod callers;
 pub(crate) mod clients;
 mod columns;
+pub(crate) mod copies;
 pub(crate) mod open;
 pub(crate) mod recorded;
 pub(crate) mod spans;
@@ -54,12 +56,16 @@ pub(crate) const REQUEST_COLUMNS: [&str; 7] = [
     "x_request_id_1",
 ];
 
+/// Added to the server of failed TLS handshakes; see [`Links::server`].
+pub(crate) const TLS_OFFSET: u64 = 4;
 /// An arbitrary odd number.
 const CLIENT_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Where a row was observed. The numbers are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
+    /// No row has it. It marks the departures that record [`copies`].
+    Neither = 0,
     Client = 1,
     /// Includes packets between processes on one host.
     Server = 2,
@@ -143,7 +149,7 @@ impl Links {
     /// which are only seen in packets, from the requests on other connections. With the prefix `relay_`, it
     /// is the server that the row's host forwards to.
     pub(crate) fn server(self, prefix: &str) -> String {
-        let tls = format!(" + (l7_protocol = {}) * 4", L7Protocol::Tls as u8);
+        let tls = format!(" + (l7_protocol = {}) * {TLS_OFFSET}", L7Protocol::Tls as u8);
         let tls = if self.has_requests() { tls.as_str() } else { "" };
         format!("{prefix}server_key + ({prefix}client_key = {LOOPBACK_CLIENT_KEY}) * 8 * agent_id{tls}")
     }
@@ -204,7 +210,7 @@ impl Links {
                     "(sidecar_hop != {inbound} AND (sidecar_hop != {passthrough} OR pod_cluster_id_1 = 0))"
                 )
             }
-            Side::Server | Side::Between => format!("(sidecar_hop < {outbound} OR pod_cluster_id_1 = 0)"),
+            _ => format!("(sidecar_hop < {outbound} OR pod_cluster_id_1 = 0)"),
         }
     }
 }
@@ -329,7 +335,7 @@ impl Query<'_> {
             (false, true) => open(),
             (true, true) => format!("if({second} < {closed_until}, {}, {})", closed(), open()),
         };
-        self.with_spans(format!("({} AND {wins})", self.competes()))
+        self.with_spans(format!("({} AND {wins} AND {})", self.competes(), self.counting.is_no_copy(links)))
     }
 
     /// Extends the condition on the agents' rows to those that are derived from spans.

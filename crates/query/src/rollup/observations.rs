@@ -3,7 +3,10 @@
 //! One pass over all rows finds the links whose sides differ ([`differences`]). Most of those have no agent
 //! on one side, and need no comparison. Only the rest are read again, second by second ([`select`]).
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use metaflow_schema::{
     Table,
@@ -12,7 +15,7 @@ use metaflow_schema::{
     tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS},
 };
 
-use super::{Side, seconds, sides::LATE_SECONDS};
+use super::{Side, matches::Matches, seconds, sides::LATE_SECONDS};
 use crate::render::counting::{
     Links, REQUEST_HASH, link_key, link_number, minutes, name, side_unless, within,
 };
@@ -45,7 +48,7 @@ pub struct Difference {
     pub is_two_sided: bool,
 }
 
-/// What one side observed of a link in one bucket.
+/// What one agent observed of one side of a link in one bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Observation {
     pub server: u64,
@@ -53,8 +56,9 @@ pub struct Observation {
     /// The start of the bucket.
     pub second: u32,
     pub side: Side,
-    /// The lowest ID, if several agents are on this side.
     pub agent: u32,
+    /// The server's Kubernetes cluster, and the VPC of its machine. Each is 0 if discovery does not know it.
+    pub networks: [u32; 2],
     /// Requests and responses, or bytes.
     pub amount: u64,
     /// Identifies the requests. Flows are compared by their amounts alone.
@@ -108,7 +112,7 @@ impl Difference {
 
 impl Observation {
     /// The length of a row of [`select`].
-    pub const BYTES: usize = 38;
+    pub const BYTES: usize = 46;
 
     /// Decodes a row of [`select`].
     pub fn decode(row: &[u8; Self::BYTES]) -> Self {
@@ -123,6 +127,7 @@ impl Observation {
             failures: number(28, 4) as u32,
             side: Side::from_number(row[32]).unwrap_or(Side::Between),
             agent: number(34, 4) as u32,
+            networks: [38, 42].map(|at| number(at, 4) as u32),
             is_for_edges: flag(0),
             is_for_services: flag(1),
             is_answered: flag(2),
@@ -280,9 +285,14 @@ pub fn have_same_links(rollup: &Rollup, range: &Range<u32>) -> String {
     )
 }
 
-/// A statement for the observations of some [`differences`] of a range, ordered by server. It takes up to 42
-/// bytes for each.
-pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Difference]) -> String {
+/// A statement for the observations of some [`differences`] of a range, ordered by [`Matches::group`]. It
+/// takes up to 84 bytes for each.
+pub fn select(
+    table: &'static Table,
+    range: &Range<u32>,
+    differences: &[Difference],
+    matches: &Matches,
+) -> String {
     let Measures { amount, checksum, failures, has_failed: _, answered } = Measures::of(table);
     let (links, (rows, is_early)) = (Links(table), rows(table, range));
     let (second, purposes, width) = (links.second(), links.purposes(), Comparison::of(table).bucket_seconds);
@@ -294,9 +304,10 @@ pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Differen
              toUInt32(sumIf({checksum}, NOT {is_early})) AS hash, toUInt32(sum({failures})) AS failed, \
              toUInt8({side}) AS side, toUInt8({purposes}) AS purposes, \
              4 * max({answered}) + 8 * max(relay_server_key != 0) AS flags, \
-             min(agent_id) AS agent FROM {} PREWHERE {filter} \
+             agent_id AS agent, min(pod_cluster_id_1) AS cluster, \
+             toUInt32(min(if(chost_id_1 = 0, 0, vpc_id_1))) AS vpc FROM {} PREWHERE {filter} \
              WHERE {rows} AND {} IN (SELECT link FROM wanted) \
-             GROUP BY server, client, bucket, side, purposes",
+             GROUP BY server, client, bucket, side, purposes, agent",
             links.server(prefix),
             name(table),
             link_key("server", "client"),
@@ -306,11 +317,24 @@ pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Differen
     let server_keys = each_of(differences.iter().map(|it| it.server_key).collect());
     format!(
         "WITH wanted AS (SELECT {wanted} AS link) \
-         SELECT server, client, bucket, total, hash, failed, side, toUInt8(purposes + flags), agent \
-         FROM ({} UNION ALL {}) ORDER BY server",
+         SELECT server, client, bucket, total, hash, failed, side, toUInt8(purposes + flags), agent, \
+         cluster, vpc FROM ({} UNION ALL {}) ORDER BY {}",
         buckets("", &links.side(), &format!("server_key IN (SELECT {server_keys})")),
         // A host that forwards a connection acts as the client of the link that it forwards to.
         buckets("relay_", "1", "relay_server_key != 0"),
+        group_of_server(differences, matches),
+    )
+}
+
+fn group_of_server(differences: &[Difference], matches: &Matches) -> String {
+    let groups = differences.iter().map(|link| (link.server, matches.group(link.server)));
+    let groups = BTreeMap::from_iter(groups.filter(|(server, group)| server != group));
+    if groups.is_empty() {
+        return "server".to_owned();
+    }
+    let (servers, groups): (Vec<_>, Vec<_>) = groups.into_iter().unzip();
+    format!(
+        "transform(server, CAST('{servers:?}', 'Array(UInt64)'), CAST('{groups:?}', 'Array(UInt64)'), server)"
     )
 }
 

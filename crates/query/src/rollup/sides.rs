@@ -19,10 +19,12 @@
 //! * A server may finish a request minutes after its client gave up. Around timeouts that only the client
 //!   saw, the client is preferred and the timeline is not cut.
 //! * NAT that no agent sees changes the client address. A server's clients that only one side knows are
-//!   therefore compared as one pool, as are all its clients if a row may merge several.
+//!   therefore compared as one pool, as are all its clients if a row may merge several. If NAT changes the
+//!   server's address, [`Matches`] adds the links of the other address to that pool.
 //! * A host that forwards a connection is between its client and server. It also acts as the preferred client
 //!   of the link that it forwards to, so that the rows of that link do not count again.
 
+mod pools;
 mod restarts;
 #[cfg(test)]
 mod tests;
@@ -32,12 +34,15 @@ use std::{
     ops::Range,
 };
 
-use metaflow_schema::tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS};
+use metaflow_schema::tables::sides::BOUNDARY_SECONDS;
 
 use super::{
     Side,
+    matches::{Matches, Observer},
     observations::{Comparison, Difference, Observation},
 };
+use crate::render::counting::copies::recorded_client;
+use pools::pools;
 use restarts::Gaps;
 pub use restarts::Restarts;
 
@@ -58,8 +63,8 @@ pub struct Departure {
     pub winner: Side,
     /// Unix seconds.
     pub seconds: Range<u32>,
-    /// It changes no count, and only informs the open minutes: of the side that continues on a link without
-    /// rows in this minute, which may be the preferred one, or of [`Chooser::two_sided_links`].
+    /// It changes no count, and only informs the open minutes: of the side that continues on a link where
+    /// they could not tell, which may be the preferred one, or of [`Chooser::two_sided_links`].
     pub is_idle: bool,
 }
 
@@ -90,6 +95,7 @@ pub struct Chooser<'a> {
     /// Observations outside it may have no counterpart among those that were read.
     pub range: Range<u32>,
     pub restarts: &'a Restarts,
+    pub matches: &'a Matches,
 }
 
 impl Departure {
@@ -109,13 +115,24 @@ impl Departure {
 }
 
 impl Chooser<'_> {
-    /// Appends the departures of one server, given all its observations.
+    /// Appends the departures of one [group](Matches::group) of servers, given all its observations.
     pub fn choose(&self, observations: &[Observation], out: &mut Vec<Departure>) {
+        let copies = self.matches.copies(observations, self.comparison);
+        let recorded = copies.iter().filter(|(_, minute)| self.range.contains(minute));
+        out.extend(recorded.map(|&(observer, minute)| Departure {
+            server: observer.server,
+            client: recorded_client(observer),
+            preferred: Side::Neither,
+            winner: Side::Neither,
+            seconds: minute..minute + 60,
+            is_idle: false,
+        }));
+        let is_original = |it: &&Observation| !copies.contains(&(Observer::of(it), it.second / 60 * 60));
         for preferred in [Side::Client, Side::Server] {
             let is_eligible = |it: &&Observation| {
                 if preferred == Side::Client { it.is_for_edges } else { it.is_for_services }
             };
-            for pool in pools(observations.iter().filter(is_eligible)) {
+            for pool in pools(observations.iter().filter(is_eligible).filter(is_original), self.matches) {
                 if pool.iter().any(|it| it.side != preferred || it.is_relayed || it.failures > 0) {
                     self.choose_for_pool(&pool, preferred, out);
                 }
@@ -169,26 +186,30 @@ impl Chooser<'_> {
         let mut buckets = buckets(pool, preferred);
         cancel_shared_failures(&mut buckets, self.comparison.bucket_seconds);
         let spans = self.winners(&buckets, &self.restarts.of(pool), preferred);
-        let minutes: BTreeSet<_> = pool.iter().map(|it| (it.client, it.second / 60 * 60)).collect();
-        let mut depart = |client, winner, seconds: Range<u32>, is_idle| {
+        let minutes: BTreeSet<_> =
+            pool.iter().map(|it| ((it.server, it.client), it.second / 60 * 60)).collect();
+        // The open minutes would take such links for one-sided ones.
+        let is_translated = pool.iter().any(|it| self.matches.is_translated(it));
+        let mut depart = |(server, client), winner, seconds: Range<u32>, is_idle| {
             if (winner != preferred || is_idle) && !seconds.is_empty() && self.range.contains(&seconds.start)
             {
-                out.push(Departure { server: pool[0].server, client, preferred, winner, seconds, is_idle });
+                out.push(Departure { server, client, preferred, winner, seconds, is_idle });
             }
         };
-        for &(client, minute) in &minutes {
+        for &(link, minute) in &minutes {
             let first = spans.partition_point(|(seconds, _)| seconds.end <= minute);
             for (seconds, winner) in spans[first..].iter().take_while(|(it, _)| it.start < minute + 60) {
-                depart(client, *winner, seconds.start.max(minute)..seconds.end.min(minute + 60), false);
+                let seconds = seconds.start.max(minute)..seconds.end.min(minute + 60);
+                depart(link, *winner, seconds, is_translated && *winner == preferred);
             }
         }
         // The server may yet report requests that its client has given up on.
         let last = self.range.end.saturating_sub(60);
         let is_late = |it: &Bucket| it.abandoned > 0 && it.second + LATE_SECONDS >= self.range.end;
         if let Some((_, winner)) = spans.last().filter(|_| buckets.iter().any(is_late)) {
-            let clients: BTreeSet<_> = minutes.iter().map(|(client, _)| *client).collect();
-            for client in clients.into_iter().filter(|client| !minutes.contains(&(*client, last))) {
-                depart(client, *winner, last..self.range.end, true);
+            let links: BTreeSet<_> = minutes.iter().map(|(link, _)| *link).collect();
+            for link in links.into_iter().filter(|link| !minutes.contains(&(*link, last))) {
+                depart(link, *winner, last..self.range.end, true);
             }
         }
     }
@@ -297,29 +318,6 @@ impl Chooser<'_> {
 
 const fn index(side: Side) -> usize {
     side as usize - 1
-}
-
-/// Groups a server's observations into those that are compared with each other. A client that both sides know
-/// is a pool of its own, as is one that never reached the server.
-fn pools<'a>(observations: impl Iterator<Item = &'a Observation>) -> Vec<Vec<&'a Observation>> {
-    let (mut links, mut is_merged) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
-    for observation in observations {
-        is_merged |= observation.client == ANY_CLIENT_KEY;
-        links.entry(observation.client).or_default().push(observation);
-    }
-    let (mut pools, mut shared) = (vec![], vec![]);
-    for link in links.into_values() {
-        let has = |holds: fn(&Observation) -> bool| link.iter().any(|it| holds(it));
-        let is_known = has(|it| it.side == Side::Client) && has(|it| it.side == Side::Server);
-        let is_unanswered = has(|it| it.failures > 0) && !has(|it| it.is_answered);
-        if has(|it| it.is_relayed) || !is_merged && (is_known || is_unanswered) {
-            pools.push(link);
-        } else {
-            shared.extend(link);
-        }
-    }
-    pools.push(shared);
-    pools
 }
 
 /// A pool's buckets in order.

@@ -43,13 +43,13 @@ const DEPARTURE: &[Declared] = columns! {
     _ => generation: U64 Plain, "ZSTD(1)";
     /// number of the table whose rows are meant; rows for spans record aliases
     _ => source: U8 Plain;
-    /// side that usually counts: 1 the client for edges, 2 the server for services
+    /// side that usually counts: 1 the client for edges, 2 the server for services; 0 if the rows are copies
     _ => preferred: U8 Plain;
     /// side that counts instead; the preferred one in rows that only inform the open minutes
     _ => winner: U8 Plain;
     /// the link's server_key, made distinct for loopback and TLS handshakes; for spans, the service
     _ => server: U64 Plain, "ZSTD(1)";
-    /// the link's client_key; for spans, the service's host
+    /// the link's client_key, for copies combined with their agent and side; for spans, the service's host
     _ => client: U32 Plain, "ZSTD(1)";
     /// first second of the minute that the row applies to
     _ => first_second: U8 Plain;

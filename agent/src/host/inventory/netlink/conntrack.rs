@@ -81,7 +81,7 @@ impl Conntrack {
                     tracing::warn!(
                         %error,
                         "cannot look up NAT mappings: requests to Kubernetes services and published ports \
-                         are counted twice (requires CAP_NET_ADMIN and nf_conntrack_netlink)"
+                         may lack their pod or process (requires CAP_NET_ADMIN and nf_conntrack_netlink)"
                     );
                 }
             }

@@ -15,7 +15,7 @@ use super::conntrack::Tuple;
 const SERVICES: &str = "/proc/net/ip_vs";
 const CONNECTIONS: &str = "/proc/net/ip_vs_conn";
 const SERVICES_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum bytes read from a table: about 10,000 connections. Any others are counted twice.
+/// Maximum bytes read from a table: about 10,000 connections. The rollup job matches any others.
 const TEXT_MAX: u64 = 1 << 20;
 
 /// The cached IPVS state.

@@ -1,5 +1,7 @@
 //! The choice of sides, without a store. `actors/tests/store/counting.rs` has the cases for whole queries.
 
+use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
+
 use super::*;
 
 const START: u32 = 60_000;
@@ -13,6 +15,7 @@ fn request(side: Side, second: u32, id: u32) -> Observation {
         second: START + second,
         side,
         agent: side as u32,
+        networks: [0; 2],
         amount: 2,
         checksum: id.wrapping_mul(id).wrapping_mul(id + 0x9e37_79b9),
         failures: 0,
@@ -35,8 +38,13 @@ fn departures(observations: &[Observation]) -> Vec<(Range<u32>, bool)> {
 
 fn departures_with(observations: &[Observation], restarts: Restarts) -> Vec<(Range<u32>, bool)> {
     let mut all = vec![];
-    Chooser { comparison: COMPARISON, range: START..START + 300, restarts: &restarts }
-        .choose(observations, &mut all);
+    Chooser {
+        comparison: COMPARISON,
+        range: START..START + 300,
+        restarts: &restarts,
+        matches: &Matches::default(),
+    }
+    .choose(observations, &mut all);
     all.retain(|it| it.preferred == Side::Server);
     all.iter().map(|it| (it.seconds.start - START..it.seconds.end - START, it.is_idle)).collect()
 }
@@ -61,8 +69,12 @@ fn a_link_with_one_side_departs_for_whole_minutes() {
 
 #[test]
 fn the_minutes_of_a_link_with_one_side_give_the_same_departures_as_its_observations() {
-    let chooser =
-        Chooser { comparison: COMPARISON, range: START + 60..START + 360, restarts: &Restarts::default() };
+    let chooser = Chooser {
+        comparison: COMPARISON,
+        range: START + 60..START + 360,
+        restarts: &Restarts::default(),
+        matches: &Matches::default(),
+    };
     for (side, minutes) in SIDES.into_iter().flat_map(|side| (0..32).map(move |bits| (side, bits))) {
         let seconds = (0..5).filter(|bit| minutes >> bit & 1 == 1).map(|bit| 60 + 74 * bit);
         let observations = Vec::from_iter(seconds.chain([59, 361]).map(|at| request(side, at, at)));
@@ -201,7 +213,7 @@ fn a_restart_of_the_client_does_not_hide_its_timeouts_around_it() {
     let link = BusyLink { client_gap: 100_300..103_200, ..BusyLink::STEADY };
     let abandon = |it: Observation| match it.side {
         Side::Client => Observation { amount: 1, failures: 1, is_answered: false, ..it },
-        Side::Server | Side::Between => it,
+        _ => it,
     };
     let observations = Vec::from_iter(link.observations().into_iter().map(abandon));
     let by_client: usize =
@@ -248,7 +260,27 @@ fn sample_weights_under_another_client_do_not_count_again() {
         it.client = ANY_CLIENT_KEY;
     }
     let mut all = vec![];
-    Chooser { comparison: COMPARISON, range: START..START + 300, restarts: &Restarts::default() }
-        .choose(&observations, &mut all);
+    Chooser {
+        comparison: COMPARISON,
+        range: START..START + 300,
+        restarts: &Restarts::default(),
+        matches: &Matches::default(),
+    }
+    .choose(&observations, &mut all);
     assert!(all.is_empty(), "{all:?}");
+}
+
+#[test]
+fn servers_with_one_address_are_compared_apart_if_their_networks_are_known() {
+    for (of_client, of_server, expected) in [
+        ([3, 0], [4, 0], 1),
+        ([0, 3], [5, 4], 1),
+        ([3, 1], [3, 2], 0),
+        ([0, 0], [4, 4], 0),
+        ([0, 3], [4, 3], 0),
+    ] {
+        let at_client = Observation { networks: of_client, ..request(Side::Client, 10, 1) };
+        let at_server = Observation { networks: of_server, client: 6, ..request(Side::Server, 10, 2) };
+        assert_eq!(departures(&[at_client, at_server]).len(), expected, "{of_client:?} {of_server:?}");
+    }
 }
