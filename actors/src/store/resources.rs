@@ -8,17 +8,17 @@ use std::{
 
 use metaflow_query::distributed;
 use metaflow_schema::{
-    ddl::{self, RESOURCES},
+    ddl::{self, RESOURCES, SHARED_NAMES},
     enums::Kind,
     epochs,
 };
 use tokio::time::Instant;
 
 use super::{
-    Error, Store,
+    Error, INTERNAL_RESPONSE_BYTES_MAX, Store, client,
     gaps::Part,
     number, quoted,
-    regions::{Shard, distributed_settings},
+    regions::{MissingShards, Shard, distributed_settings},
 };
 use crate::metadata::overrides::{self, Overrides};
 use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
@@ -177,9 +177,23 @@ impl Store {
         number(&lowest).map(Some)
     }
 
-    /// Records which names are shared by several resources, for those stored with this version or later.
-    pub async fn update_shared_names(&self, version: u64) -> Result<(), Error> {
-        self.write_everywhere(Part::Resources, &ddl::record_shared_names(version)).await
+    /// Records which names are shared by several resources of any region, for those stored with this version
+    /// or later. Returns whether all shards were searched.
+    pub async fn update_shared_names(&self, version: u64) -> Result<bool, Error> {
+        // Reading comes first, so that a failure of another region is never taken for that of a mirror.
+        let sql = format!("{} FORMAT Values", ddl::shared_names(version));
+        let settings = [
+            ("wait_end_of_query", "1".to_owned()),
+            ("max_execution_time", client::QUERY_TIMEOUT.as_secs().to_string()),
+        ];
+        let missing = MissingShards::default();
+        let body = self.query_shards(&sql, &settings, &missing);
+        let rows = client::concat(body, INTERNAL_RESPONSE_BYTES_MAX).await?;
+        if !rows.trim_ascii().is_empty() {
+            let insert = format!("INSERT INTO {SHARED_NAMES} VALUES {}", String::from_utf8_lossy(&rows));
+            self.write_everywhere(Part::Resources, &insert).await?;
+        }
+        Ok(missing.names().is_empty())
     }
 
     /// ClickHouse's current Unix time, in seconds.

@@ -89,12 +89,17 @@ const SHARED_NAMES_ORDER: &str =
 /// kind, so queries for particular IDs or names use [`names`].
 pub const IDS: &str = "flow_tag.ids";
 
-/// A statement that records the shared names among rows changed since `version`, and rechecks those that were
-/// shared before.
+/// A statement that records the [`shared_names`] of one server.
+pub fn record_shared_names(version: u64) -> String {
+    format!("INSERT INTO {SHARED_NAMES} {}", shared_names(version))
+}
+
+/// A query for the shared names among rows changed since `version`, and for those that were shared before.
 ///
 /// Services share their names across [`service::KINDS`], and those with the same qualifiers are one. Only two
 /// discovered services can differ beyond that, by their cluster: one that names itself does not know its own.
-pub fn record_shared_names(version: u64) -> String {
+/// That applies only within a region, because each region has its own clusters of a service.
+pub fn shared_names(version: u64) -> String {
     let services = service::KINDS.map(|kind| (kind as u8).to_string()).join(", ");
     let kinds = format!("if(kind IN ({services}), [{services}], [kind])");
     // The slash tells an environment from a namespace of the same name.
@@ -105,12 +110,14 @@ pub fn record_shared_names(version: u64) -> String {
     );
     // `FINAL` cannot use the projection by name, so the keys are looked up first.
     format!(
-        "INSERT INTO {SHARED_NAMES} SELECT arrayJoin(kinds), name, resources, details FROM (\
-         SELECT {kinds} AS kinds, name, if(length(kinds) = 1, uniqExact(apart), \
-         toUInt64(uniqExact({qualifiers}) + uniqExactIf(apart, source != '') - uniqExactIf({qualifiers}, \
-         source != ''))) AS resources, uniqExact(detail) AS details FROM {RESOURCES} FINAL \
+        "SELECT arrayJoin(kinds), name, resources, details FROM (SELECT kinds, name, \
+         toUInt64(uniqExactArray(identities) + max(more)) AS resources, uniqExactArray(shown) AS details \
+         FROM (SELECT {kinds} AS kinds, name, groupUniqArray(detail) AS shown, \
+         groupUniqArray(if(length(kinds) = 1, apart, toString(({qualifiers})))) AS identities, \
+         if(length(kinds) = 1, 0, uniqExactIf(apart, source != '') - uniqExactIf({qualifiers}, \
+         source != '')) AS more FROM {RESOURCES} FINAL \
          WHERE (kind, key) IN (SELECT kind, key FROM {RESOURCES} WHERE {is_checked}) AND {is_checked} \
-         GROUP BY kinds, name \
+         GROUP BY kinds, name, shardNum()) GROUP BY kinds, name \
          HAVING resources > 1 OR (kinds[1], name) IN (SELECT kind, name FROM {SHARED_NAMES}))"
     )
 }

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures::FutureExt as _;
 use metaflow_actors::controller::{Assignee, Controller};
 use metaflow_actors::local_state::{self, Disk};
 use metaflow_actors::metadata::overrides::{self, Overrides};
@@ -28,6 +29,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Finding shared names scans all resources, so a node pauses for this multiple of the time that it took.
 const SHARED_NAMES_PAUSE_FACTOR: u32 = 20;
+/// A search that only waited for another region must not delay the next one for long.
+const SHARED_NAMES_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The least time between two comparisons with the region's other shards.
 const COPY_INTERVAL_MIN: Duration = Duration::from_secs(3);
@@ -38,6 +41,9 @@ const FULL_COPY_INTERVAL_MS: u64 = 3_600_000;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const REFRESHES_PER_MINUTE: u32 = 120;
+
+/// The version of the oldest rows that have not been checked for shared names.
+type Unchecked = watch::Sender<Option<u64>>;
 
 /// The task that writes resource updates to ClickHouse until aborted, also those of an earlier process.
 pub(super) fn copy_to_store(
@@ -50,32 +56,61 @@ pub(super) fn copy_to_store(
 
 async fn copy(resources: Resources, unstored: Unstored, store: Store) {
     let unstored = Arc::new(Mutex::new(unstored));
-    // The version of the oldest rows that have not been checked for shared names.
-    let mut unchecked = None;
-    let (mut next_check, mut next_insert) = (Instant::now(), Instant::now());
-    loop {
-        tokio::select! {
-            () = resources.updated() => {
-                sleep_until(next_insert.max(Instant::now() + BATCH_DELAY)).await;
-                next_insert = Instant::now() + INSERT_INTERVAL;
-                unchecked.get_or_insert_with(clock::milliseconds);
-                while let Err(error) = store_or_save(&resources, &unstored, &store).await {
-                    tracing::warn!(%error, "failed to store resource names, retrying");
-                    update(&unstored, Unstored::save).await;
-                    sleep(RETRY_INTERVAL).await;
-                }
-                update(&unstored, Unstored::clear).await;
+    let unchecked = watch::Sender::new(None);
+    let storing = async {
+        let mut next_insert = Instant::now();
+        loop {
+            resources.updated().await;
+            sleep_until(next_insert.max(Instant::now() + BATCH_DELAY)).await;
+            next_insert = Instant::now() + INSERT_INTERVAL;
+            let version = clock::milliseconds();
+            while let Err(error) = store_or_save(&resources, &unstored, &store).await {
+                tracing::warn!(%error, "failed to store resource names, retrying");
+                update(&unstored, Unstored::save).await;
+                sleep(RETRY_INTERVAL).await;
             }
-            () = sleep_until(next_check), if unchecked.is_some() => {
-                let start = Instant::now();
-                match store.update_shared_names(unchecked.unwrap_or(0)).await {
-                    Ok(()) => unchecked = None,
-                    Err(error) => tracing::warn!(%error, "failed to record shared names, retrying"),
-                }
-                next_check = Instant::now() + RETRY_INTERVAL + start.elapsed() * SHARED_NAMES_PAUSE_FACTOR;
-            }
+            mark_unchecked(&unchecked, version);
+            update(&unstored, Unstored::clear).await;
         }
+    };
+    // The search waits for other regions, which must not delay this one's names.
+    tokio::join!(storing, find_shared_names(&store, &unchecked));
+}
+
+fn mark_unchecked(unchecked: &Unchecked, version: u64) {
+    unchecked.send_modify(|oldest| *oldest = Some(oldest.unwrap_or(version).min(version)));
+}
+
+async fn find_shared_names(store: &Store, unchecked: &Unchecked) {
+    let started = clock::milliseconds();
+    let mut changes = unchecked.subscribe();
+    let mut known_shards = 1;
+    loop {
+        timeout(RETRY_INTERVAL, changes.wait_for(Option::is_some).map(drop)).await.ok();
+        // The first resources may be stored before the other regions are known.
+        let shards = store.topology().shards().len();
+        if std::mem::replace(&mut known_shards, shards) < shards {
+            mark_unchecked(unchecked, started);
+        }
+        let Some(version) = unchecked.send_replace(None) else { continue };
+        let start = Instant::now();
+        if !update_shared_names(store, version).await {
+            mark_unchecked(unchecked, version);
+        }
+        sleep(RETRY_INTERVAL + shared_names_pause(start)).await;
     }
+}
+
+fn shared_names_pause(start: Instant) -> Duration {
+    (start.elapsed() * SHARED_NAMES_PAUSE_FACTOR).min(SHARED_NAMES_PAUSE_MAX)
+}
+
+/// Returns whether it is complete, and need not be repeated.
+async fn update_shared_names(store: &Store, version: u64) -> bool {
+    store.update_shared_names(version).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to record shared names, retrying");
+        false
+    })
 }
 
 /// Saves what arrives while a store that hangs keeps it waiting.
@@ -150,13 +185,12 @@ pub(super) async fn copy_from_shards(store: Store) {
             }
         }
         let start = Instant::now();
-        if let Some(version) = unchecked {
-            match store.update_shared_names(version).await {
-                Ok(()) => unchecked = None,
-                Err(error) => tracing::warn!(%error, "failed to record shared names, retrying"),
-            }
+        if let Some(version) = unchecked
+            && update_shared_names(&store, version).await
+        {
+            unchecked = None;
         }
-        sleep(COPY_INTERVAL_MIN.max(start.elapsed() * SHARED_NAMES_PAUSE_FACTOR)).await;
+        sleep(COPY_INTERVAL_MIN.max(shared_names_pause(start))).await;
     }
 }
 

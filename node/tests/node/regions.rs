@@ -1,6 +1,7 @@
 //! Two regions, each with a real store and a node, connected over TLS by links that the tests can break.
 
 mod mirrors;
+mod names;
 mod replicated;
 mod rollups;
 mod shards;
