@@ -25,16 +25,9 @@ pub(super) struct NetworkKey {
 }
 
 impl Key for NetworkKey {
-    fn server_only(&self) -> Self {
+    /// There are no strings to drop, so the client is dropped first.
+    fn collapsed(&self, _level: u8) -> Self {
         Self { peers: self.peers.server_only(), ..*self }
-    }
-
-    fn collapsed(&self, level: u8) -> Self {
-        match level {
-            // There are no strings to drop, so the client is dropped first.
-            0..=2 => self.server_only(),
-            _ => Self { peers: self.peers.anonymous(), l7_protocol: L7Protocol::Unknown },
-        }
     }
 }
 
@@ -168,16 +161,8 @@ pub(super) struct ApplicationKey {
 }
 
 impl Key for ApplicationKey {
-    fn server_only(&self) -> Self {
-        Self { peers: self.peers.server_only(), ..self.clone() }
-    }
-
     fn collapsed(&self, level: u8) -> Self {
-        let peers = match level {
-            0 | 1 => self.peers,
-            2 => self.peers.server_only(),
-            _ => self.peers.anonymous(),
-        };
+        let peers = if level < 2 { self.peers } else { self.peers.server_only() };
         Self { peers, domain: Arc::default(), endpoint: Arc::default(), method: Arc::default(), ..*self }
     }
 }

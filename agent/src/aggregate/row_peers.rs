@@ -100,20 +100,6 @@ impl RowPeers {
     pub(super) fn with_other_clients(self) -> Self {
         Self { links: self.links.map(Link::of_any_client), ..self }
     }
-
-    /// Keeps only the observation point and protocol, for intervals with too many keys even by server.
-    pub(super) fn anonymous(self) -> Self {
-        Self {
-            server_ip: UNSPECIFIED_IP,
-            server_port: 0,
-            server_pid: 0,
-            interface_index: 0,
-            links: Default::default(),
-            tunnel: None,
-            dialed: None,
-            ..self.server_only()
-        }
-    }
 }
 
 /// How long a closed flow stays cached, for requests that are reported after it.

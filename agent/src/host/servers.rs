@@ -20,6 +20,6 @@ pub struct ServerObservation {
     pub client_pid: u32,
     /// The backend that this host forwards the server's connections to, if any.
     pub forwarded_to: Option<SocketAddr>,
-    /// The addresses that remote clients use instead, which this host forwards to the server.
+    /// The addresses that clients use instead, which this host forwards to the server.
     pub dnat_addresses: Vec<Server>,
 }

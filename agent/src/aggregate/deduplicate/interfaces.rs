@@ -1,6 +1,7 @@
 //! Counts each connection once in a host's metrics, although its packets may cross several interfaces: a
 //! container's, a bridge and the host's own. A host that forwards a connection may also see it twice on one
-//! interface, with different addresses. Connections in different tunnels are distinct.
+//! interface, with different addresses. Connections in different tunnels are distinct, and so are those with
+//! different initial sequence numbers, as in two networks that use the same addresses.
 
 use rustc_hash::FxHashMap;
 
@@ -21,9 +22,17 @@ type CapturePoint = (u32, bool);
 /// Tracks the capture point at which each connection's packets count.
 #[derive(Debug, Default)]
 pub(in crate::aggregate) struct Interfaces {
-    /// By connection and tunnel fingerprint, which is 0 outside of tunnels.
-    first: FxHashMap<(Connection, u32), (CapturePoint, u64)>,
+    /// By connection, tunnel fingerprint (0 outside of tunnels) and initial sequence number. That is 0 for the
+    /// first connection with its endpoints, because a capture point may have missed the SYN.
+    first: FxHashMap<(Connection, u32, u32), Counted>,
     purged: u64,
+}
+
+#[derive(Debug)]
+struct Counted {
+    point: CapturePoint,
+    syn_seq: u32,
+    used: u64,
 }
 
 impl Interfaces {
@@ -33,19 +42,23 @@ impl Interfaces {
         if flow.is_tunnel_copy {
             return false;
         }
-        let connection =
-            (Connection::new(&flow.endpoints), flow.tunnel.as_ref().map_or(0, Tunnel::fingerprint));
+        let tunnel = flow.tunnel.as_ref().map_or(0, Tunnel::fingerprint);
+        let mut key = (Connection::new(&flow.endpoints), tunnel, 0);
         let point = (flow.interface_index, flow.is_post_nat);
-        if let Some((first, used)) = self.first.get_mut(&connection) {
-            let is_first = *first == point;
-            if is_first {
-                *used = now;
+        while let Some(counted) = self.first.get_mut(&key) {
+            let is_other = counted.syn_seq != flow.syn_seq && counted.syn_seq != 0 && flow.syn_seq != 0;
+            // Later connections are found through the first one, so they keep it, too.
+            if is_other || counted.point == point {
+                counted.used = now;
             }
-            return is_first;
+            if !is_other {
+                return counted.point == point;
+            }
+            key.2 = flow.syn_seq;
         }
         if is_bidirectional {
-            eviction::make_room(&mut self.first, CONNECTIONS_MAX, |(_, used)| *used);
-            self.first.insert(connection, (point, now));
+            eviction::make_room(&mut self.first, CONNECTIONS_MAX, |counted| counted.used);
+            self.first.insert(key, Counted { point, syn_seq: flow.syn_seq, used: now });
         }
         true
     }
@@ -53,7 +66,7 @@ impl Interfaces {
     pub(in crate::aggregate) fn purge(&mut self, now: u64) {
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
-            eviction::retain(&mut self.first, |_, (_, used)| now.saturating_sub(*used) < IDLE_TTL_US);
+            eviction::retain(&mut self.first, |_, counted| now.saturating_sub(counted.used) < IDLE_TTL_US);
         }
     }
 }
@@ -79,6 +92,7 @@ mod tests {
             server_mac: 0,
             vlan: 0,
             first_seen: 0,
+            syn_seq: 0,
             is_post_nat: false,
             tunnel: None,
             is_tunnel_copy: false,
@@ -100,5 +114,12 @@ mod tests {
         assert!(!interfaces.counts(&flow(3, 40_000), false, 0));
         let translated = FlowInfo { is_post_nat: true, ..flow(4, 40_000) };
         assert!(!interfaces.counts(&translated, true, 0), "the same packets at the same interface");
+        let mut interfaces = Interfaces::default();
+        for (interface, syn_seq, expected) in
+            [(3, 7, true), (4, 7, false), (4, 0, false), (5, 8, true), (3, 8, false), (3, 7, true)]
+        {
+            let flow = FlowInfo { syn_seq, ..flow(interface, 40_000) };
+            assert_eq!(interfaces.counts(&flow, true, 0), expected, "SYN {syn_seq} at {interface}");
+        }
     }
 }

@@ -31,7 +31,7 @@ impl FailedConnections {
             return false;
         }
         eviction::make_room(&mut self.counted, ATTEMPTS_MAX, |counted| *counted);
-        let earlier = self.counted.insert((report.info.endpoints, report.syn_seq), now);
+        let earlier = self.counted.insert((report.info.endpoints, report.info.syn_seq), now);
         earlier.is_none_or(|counted| now.saturating_sub(counted) > ATTEMPT_TTL_US)
     }
 }

@@ -9,14 +9,17 @@ use rustc_hash::FxHashMap;
 /// intervals are then flushed early.
 const OPEN_INTERVALS_MAX: usize = 128;
 
+/// An interval with this many times the detailed keys is flushed early, and continues with new rows. Merging
+/// its servers instead would keep their rows from being matched with those of other hosts.
+const FULL_FACTOR: usize = 3;
+
 /// The seconds at which the parts of a minute start and end. Each part is flushed when it ends, so that a
 /// killed agent loses at most one. Queries need the short ones to compare hosts at minute boundaries.
 const MINUTE_PARTS: [u32; 6] = [0, BOUNDARY_SECONDS, 20, 40, 60 - BOUNDARY_SECONDS, 60];
 
 /// A key that can drop dimensions when an interval has too many keys.
 pub(in crate::aggregate) trait Key: Eq + Hash + Clone {
-    fn server_only(&self) -> Self;
-    /// Level 1 drops strings, level 2 also the client, and level 3 all but a handful of values.
+    /// Level 1 drops strings, and level 2 also the client.
     fn collapsed(&self, level: u8) -> Self;
 }
 
@@ -68,31 +71,39 @@ impl<K: Key, V: Value> Rollup<K, V> {
         self.seconds.is_empty() && self.minutes.is_empty()
     }
 
-    /// Flushes the intervals that end at or before `until`, and the oldest ones if too many are open.
+    /// Flushes the intervals that end at or before `until` or are full, and the oldest ones if too many are
+    /// open.
     pub(in crate::aggregate) fn flush(
         &mut self,
         until: u32,
         mut sink: impl FnMut(Interval, u32, Keys<K, V>),
     ) {
-        while let Some((&time, _)) = self.seconds.first_key_value() {
-            if time >= until && self.seconds.len() <= OPEN_INTERVALS_MAX {
-                break;
-            }
-            let keys = self.seconds.remove(&time).unwrap_or_default();
-            let minute = self.minutes.entry(minute_part(time).0).or_default();
+        let Self { seconds, minutes, keys_max, collapsed } = self;
+        let full = *keys_max * FULL_FACTOR;
+        for (time, keys) in take_due(seconds, full, |time| time < until) {
+            let minute = minutes.entry(minute_part(time).0).or_default();
             for (key, value) in &keys {
-                let collapsed = merge_bounded(minute, key.clone(), &value.for_minute(), self.keys_max);
-                self.collapsed += u64::from(collapsed);
+                *collapsed += u64::from(merge_bounded(minute, key.clone(), &value.for_minute(), *keys_max));
             }
             sink(Interval::Second, time, keys);
         }
-        while let Some((&time, _)) = self.minutes.first_key_value() {
-            if minute_part(time).1 > until && self.minutes.len() <= OPEN_INTERVALS_MAX {
-                break;
-            }
-            sink(Interval::Minute, time, self.minutes.remove(&time).unwrap_or_default());
+        for (time, keys) in take_due(minutes, full, |time| minute_part(time).1 <= until) {
+            sink(Interval::Minute, time, keys);
         }
     }
+}
+
+fn take_due<K, V>(
+    intervals: &mut BTreeMap<u32, Keys<K, V>>,
+    full: usize,
+    has_ended: impl Fn(u32) -> bool,
+) -> impl Iterator<Item = (u32, Keys<K, V>)> {
+    let mut open = intervals.len();
+    intervals.extract_if(.., move |time, keys| {
+        let is_due = has_ended(*time) || keys.len() >= full || open > OPEN_INTERVALS_MAX;
+        open -= usize::from(is_due);
+        is_due
+    })
 }
 
 /// The start and the exclusive end of the part of a minute that contains a second.
@@ -109,7 +120,7 @@ fn merge_bounded<K: Key, V: Value>(keys: &mut Keys<K, V>, key: K, value: &V, key
         sum.merge(value);
         return false;
     }
-    let level = u8::try_from((keys.len() / keys_max.max(1)).min(3)).unwrap_or(3);
+    let level = u8::try_from((keys.len() / keys_max.max(1)).min(2)).unwrap_or(2);
     if level == 0 {
         keys.entry(key).or_default().merge(value);
         return false;

@@ -168,15 +168,15 @@ impl FlowHost<'_> {
         }
     }
 
-    /// The row's server, and the address that a remote client uses for it.
+    /// The row's server, and the address that its client uses for it, if one of them is remote.
     pub(in crate::aggregate) fn dnat_address(&self) -> Option<(Server, Server)> {
-        let Translated { translation, endpoints, is_client_here, .. } = self.translated?;
+        let Translated { translation, endpoints, is_client_here, is_server_here, .. } = self.translated?;
         let server = |endpoints: FlowEndpoints| {
             let FlowEndpoints { server_ip: ip, server_port: port, ip_protocol, .. } = endpoints;
             Server { ip, port, ip_protocol }
         };
         let (real, dialed) = (server(endpoints), server(translation.at_client));
-        (!is_client_here && real != dialed).then_some((real, dialed))
+        (!(is_client_here && is_server_here) && real != dialed).then_some((real, dialed))
     }
 
     /// The address on this host that clients use, and the backend that it is forwarded to.
@@ -255,6 +255,7 @@ mod tests {
             server_mac: 0,
             vlan: 0,
             first_seen: 0,
+            syn_seq: 0,
             is_post_nat: false,
             tunnel: None,
             is_tunnel_copy: false,
@@ -298,7 +299,7 @@ mod tests {
     /// Checks how rows describe a connection with these endpoints at the client and at the server.
     #[track_caller]
     fn check(at_client: [&str; 2], at_server: [&str; 2], expected: [&str; 2], point: ObservationPoint) {
-        use ObservationPoint::{Client, Local};
+        use ObservationPoint::Local;
         let dialed_server = at_client[1];
         let [at_client, at_server] = [at_client, at_server].map(|[client, server]| endpoints(client, server));
         let host = Gateway { translation: Translation { at_client, at_server }, lookups: Cell::new(0) };
@@ -315,9 +316,8 @@ mod tests {
             let dialed: Vec<_> = attributes::pairs(texts.attributes()).map(|(_, value)| value).collect();
             let is_other = at_client.server_ip != flow.endpoints.server_ip;
             assert_eq!(dialed.join(":"), if is_other { dialed_server } else { "" });
-            // Remote clients only know the address that they dialed.
-            let is_client_here = matches!(point, Local | Client);
-            assert_eq!(host.dnat_address().is_some(), is_other && !is_client_here);
+            // A remote peer knows only one of the server's addresses.
+            assert_eq!(host.dnat_address().is_some(), is_other && point != Local);
             // Each remote peer's agent must find the link that it sees on the wire.
             let is_remote =
                 |ip: IpAddr| ip.to_string() != "10.0.0.1" && !ip.to_string().starts_with("172.17.");

@@ -67,7 +67,7 @@ impl SeenServers {
         }
     }
 
-    /// Records that remote clients reach a server at another address, the only one that their agents know.
+    /// Records that clients reach a server at another address. The agent of a remote peer knows only one.
     pub(in crate::aggregate) fn add_dnat_address(&mut self, server: Server, dialed: Server, now: u64) {
         self.add(server, 0, now);
         if let Some(TrackedServer { seen: ServerObservation { dnat_addresses, .. }, .. }) =

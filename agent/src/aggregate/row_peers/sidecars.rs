@@ -6,11 +6,14 @@
 //!
 //! Hop 2 has the addresses of both pods, so it counts and the others are only logged. If a sidecar's side of
 //! it was not observed, as with TLS that cannot be read, hop 1 or 3 is marked for queries to use instead. A
-//! sidecar's requests are matched with the application's by endpoint, domain or span ID, and by time.
+//! sidecar's requests are matched with the application's by endpoint, domain or span ID, and by time. If it
+//! keeps none of those, they are [`rewritten`].
 //!
 //! Pods redirect connections to their sidecar with NAT rules of their own, which the agent cannot query.
 //! Packets reveal them: hop 1 never reaches the pod's interface, and hop 2 crosses it with another port than
 //! the sidecar's socket has. A request is held until that evidence has arrived.
+
+mod rewritten;
 
 use std::{
     hash::BuildHasher as _,
@@ -27,6 +30,7 @@ use crate::ebpf::request::ProcessRequest;
 use crate::endpoints::FlowEndpoints;
 use crate::host::lookup::{HostInfo, SidecarPods};
 use crate::network::flow::FlowReport;
+use rewritten::Rewritten;
 
 /// How long a request waits for evidence. Flows are reported up to 2.6 seconds after a packet.
 const HOLD_US: u64 = 3_000_000;
@@ -59,6 +63,7 @@ pub(in crate::aggregate) struct Sidecars {
     opaque: Recent<u64, Vec<FlowEndpoints>>,
     /// The latest end of a request that entered or left a pod, by [`request_keys`].
     crossed: Recent<u64, u64>,
+    rewritten: Rewritten,
     /// Each with its deadline and its provisional verdict, which applies if its pod ends first.
     held: Vec<(u64, ProcessRequest, Hop)>,
     rotated_at: u64,
@@ -119,6 +124,9 @@ impl Sidecars {
                 Verdict::Provisional(hop) if now < deadline && self.held.len() < HELD_MAX => {
                     self.held.push((deadline, call, hop));
                 }
+                Verdict::Provisional(_) if self.rewritten.take(pod, &call) => {
+                    decided.push((call, Hop::INTERNAL))
+                }
                 Verdict::Final(hop) | Verdict::Provisional(hop) => decided.push((call, hop)),
             }
         }
@@ -129,6 +137,7 @@ impl Sidecars {
             self.redirected.rotate();
             self.opaque.rotate();
             self.crossed.rotate();
+            self.rewritten.rotate();
         }
         decided
     }
@@ -145,9 +154,19 @@ impl Sidecars {
             }
         }
         self.record_flows(&input.seconds, pods);
-        for call in input.calls.iter().filter(|call| !is_inside(&call.info.endpoints)) {
-            if let Some(pod) = pods.by_proxy_pid.get(&pids(call)[0]) {
-                self.record_crossing(*pod, call.point == ObservationPoint::ServerProcess, &call.record);
+        for call in &input.calls {
+            let is_client = call.point == ObservationPoint::ClientProcess;
+            match pods.by_proxy_pid.get(&pids(call)[0]) {
+                Some(pod) if !is_inside(&call.info.endpoints) => {
+                    self.record_crossing(*pod, !is_client, &call.record);
+                    if is_client {
+                        self.rewritten.record_forwarded(*pod, &call.record);
+                    }
+                }
+                None if is_client && let Some(pod) = pod_of(call, pods) => {
+                    self.rewritten.record_sent(pod, &call.record);
+                }
+                _ => {}
             }
         }
     }

@@ -167,3 +167,26 @@ fn only_a_row_for_several_clients_has_the_link_of_any() {
         );
     }
 }
+
+#[test]
+fn rows_keep_their_server_however_many_an_interval_has() {
+    let mut emitter = Emitter::new(Config { interval_keys: 10, ..Config::default() });
+    for port in 1..=200 {
+        let record = request_record(BEGIN, "/", ResponseStatus::Normal, Some(100));
+        let mut input = Input { records: vec![(flow(port.into(), 1, port), record)], ..Input::default() };
+        emitter.accept(&mut input, BEGIN, &Here);
+        emitter.tick(BEGIN, BEGIN);
+    }
+    assert!(
+        emitter.application_rows.iter().all(|rows| rows.rows() >= 150),
+        "full intervals are flushed early"
+    );
+    emitter.finish(BEGIN);
+    let chunks = emitter.take();
+    let servers = |table| {
+        let mut keys = column(of_table(&chunks, table), "server_key");
+        keys.sort_unstable();
+        keys
+    };
+    assert_eq!([servers(&APPLICATION_MAP_1S), servers(&APPLICATION_MAP_1M)], [&L7_FLOW_LOG; 2].map(servers));
+}

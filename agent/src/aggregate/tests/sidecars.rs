@@ -38,6 +38,14 @@ fn between(addresses: [&str; 2]) -> FlowInfo {
     info
 }
 
+fn host() -> Host {
+    let addresses = [[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
+    Host::default().with_container_addresses(addresses).with_sidecar_pods(SidecarPods {
+        by_proxy_pid: PROXIES.into_iter().zip(1..).collect(),
+        by_address: addresses.into_iter().zip(1..).collect(),
+    })
+}
+
 /// Observes one request, 300 ms apart in this order, and then the packets of one connection. Returns its
 /// metric rows as `point port hop`.
 fn counted(observations: &[Observation], packets: [&str; 2], protocol: L7Protocol) -> Vec<String> {
@@ -56,11 +64,7 @@ fn counted_with(
     is_held: bool,
     later: Option<&Host>,
 ) -> Vec<String> {
-    let addresses = [[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
-    let host = Host::default().with_container_addresses(addresses).with_sidecar_pods(SidecarPods {
-        by_proxy_pid: PROXIES.into_iter().zip(1..).collect(),
-        by_address: addresses.into_iter().zip(1..).collect(),
-    });
+    let host = host();
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     let mut now = BEGIN;
     for (point, [client_pid, server_pid], addresses) in observations.iter().copied() {
@@ -126,5 +130,30 @@ fn held_requests_count_although_their_pods_have_ended() {
         let later = Host::default().with_sidecar_pods(remaining);
         let rows = counted_with(&[FIRST, THIRD].concat(), WIRE, L7Protocol::Tls, false, Some(&later));
         assert_eq!(rows, ["c-p 81 outbound", "s-p 80 inbound"]);
+    }
+}
+
+#[test]
+fn a_rewritten_request_replaces_one_that_encloses_it() {
+    let call = |(point, [client_pid, server_pid], addresses): Observation, name: &str, end, duration| {
+        let mut record =
+            request_record(BEGIN + end, &format!("/{name}"), ResponseStatus::Normal, Some(duration));
+        record.texts.set(Text::RequestDomain, name);
+        ProcessRequest { client_pid, server_pid, ..call_of(between(addresses), point, record, None) }
+    };
+    let sent = |name, end, duration| call(FIRST[0], name, end, duration);
+    let forwarded = |name| call(SECOND[0], name, 80, 60);
+    for (calls, expected) in [
+        (vec![forwarded("v2"), sent("cart", 90, 80)], 1),
+        // The sidecar's side of the other request is unreadable.
+        (vec![forwarded("v2"), sent("cart", 90, 80), sent("stock", 99, 99)], 2),
+        (vec![forwarded("cart"), sent("stock", 99, 99), sent("cart", 90, 80)], 2),
+        (vec![forwarded("v2"), sent("cart", 70, 60)], 2),
+    ] {
+        let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
+        emitter.accept(&mut Input { calls, ..Input::default() }, BEGIN, &host());
+        emitter.release_held(BEGIN, &host());
+        emitter.finish(BEGIN);
+        assert_eq!(totals(&emitter.take())["application_map.1s"].1, expected);
     }
 }

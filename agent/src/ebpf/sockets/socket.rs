@@ -366,6 +366,7 @@ impl Socket {
             server_mac: 0,
             vlan: 0,
             first_seen: self.first_seen,
+            syn_seq: 0,
             is_post_nat: false,
             tunnel: None,
             is_tunnel_copy: false,

@@ -21,6 +21,8 @@ pub struct FlowInfo {
     pub vlan: u16,
     /// Time of the first packet (Unix time in microseconds).
     pub first_seen: u64,
+    /// Sequence number of the SYN; 0 if it was not seen.
+    pub syn_seq: u32,
     /// Whether the packets have passed through the host's NAT. The same packets are also captured before NAT.
     pub is_post_nat: bool,
     /// The tunnel that the packets were in, oriented from client to server.
@@ -107,7 +109,6 @@ pub struct FlowReport {
     pub total_tx: Traffic,
     pub total_rx: Traffic,
     pub l7_protocol: L7Protocol,
-    pub syn_seq: u32,
     pub synack_seq: u32,
     /// Whether the flow began in this interval.
     pub is_new: bool,

@@ -167,7 +167,7 @@ impl Flow {
         if tcp.flags & ACK == 0 {
             self.activity.syn += 1;
             self.activity.retrans_syn += u32::from(self.syn_seq.is_some());
-            self.syn_seq.get_or_insert(tcp.seq);
+            self.info.syn_seq = *self.syn_seq.get_or_insert(tcp.seq);
             self.latencies.syn(timestamp, &mut self.activity);
         } else {
             self.activity.synack += 1;

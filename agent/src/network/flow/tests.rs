@@ -119,7 +119,7 @@ fn a_connection_is_measured_from_handshake_to_close() {
     assert_eq!((log.start_time, log.end_time), (START, START + 9_900));
     assert_eq!((log.info.endpoints.client_ip, log.info.endpoints.client_port), (CLIENT, 40_000));
     assert_eq!((log.info.client_mac, log.info.server_mac), (0xc, 0x5));
-    assert_eq!((log.syn_seq, log.synack_seq, log.is_new), (100, 500, true));
+    assert_eq!((log.info.syn_seq, log.synack_seq, log.is_new), (100, 500, true));
     assert_eq!((activity.rtt_server, activity.rtt_client), (delay(300, 1, 300), delay(200, 1, 200)));
     assert_eq!(activity.rtt, delay(500, 1, 500));
     assert_eq!(activity.srt, delay(200, 1, 200));
@@ -241,7 +241,7 @@ fn port_reuse_starts_a_new_flow() {
         down(2_100, SYNACK, 70, 9_001, 0),
     ]);
     packets.push(up(3_000, SYN, 12_000, 0, 0));
-    let closes: Vec<_> = run(&packets).logs.iter().map(|log| (log.syn_seq, log.close_type)).collect();
+    let closes: Vec<_> = run(&packets).logs.iter().map(|log| (log.info.syn_seq, log.close_type)).collect();
     let expected = [
         (100, CloseType::ClientReset),
         (9_000, CloseType::ServerSynAckRepeat),
@@ -302,7 +302,7 @@ fn full_table_evicts_half_open_flows_first() {
     let (output, counters) = run_with(Config { flows_max: 10, ..Config::default() }, &packets);
     assert_eq!((counters.flows, counters.evicted), (1_001, 991));
     assert_eq!(output.logs.iter().filter(|log| log.close_type == CloseType::Evicted).count(), 991);
-    let first = output.logs.iter().find(|log| log.syn_seq == 100).unwrap();
+    let first = output.logs.iter().find(|log| log.info.syn_seq == 100).unwrap();
     assert_eq!((first.activity.tx.packets, first.close_type), (3, CloseType::ForcedReport));
 }
 
