@@ -474,8 +474,10 @@ fn truncate_strings(process: &mut wire::Process) {
         user_id: _,
         pod_uid,
         service,
+        environment,
+        namespace,
     } = process;
-    for text in [name, unit, container_id, pod_uid, service] {
+    for text in [name, unit, container_id, pod_uid, service, environment, namespace] {
         if text.len() > TEXT_BYTES_MAX {
             let end = (0..=TEXT_BYTES_MAX).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
             text.truncate(end);

@@ -1,11 +1,12 @@
 //! Builds the labeler's view from an inventory, replacing strings with IDs in a single dictionary request.
 
 use std::{
+    borrow::Cow,
     net::{IpAddr, Ipv6Addr},
     sync::Arc,
 };
 
-use metaflow_schema::{address::ip_cell, enums::Kind};
+use metaflow_schema::{address::ip_cell, enums::Kind, service::Qualifiers};
 use metaflow_wire as wire;
 
 use super::{
@@ -26,12 +27,13 @@ pub(super) fn build<N: IdResolver>(
     let subnets: Vec<_> = inventory.addresses().iter().filter_map(subnet).collect();
     let around: Vec<_> = around.into_iter().filter_map(parse_key).collect();
     let known: Vec<_> = inventory.processes().collect();
+    let declared: Vec<_> = known.iter().map(declared_service).collect();
     // Group by kind: the dictionary takes a lock for each run of the same kind.
     let processes = || known.iter();
     let wanted: Vec<(Kind, &str)> = processes()
         .map(|process| (Kind::Process, process.name.as_str()))
         .chain(processes().map(|process| (Kind::Unit, service_of_unit(&process.unit))))
-        .chain(processes().map(|process| (Kind::Unit, declared_service(process))))
+        .chain(declared.iter().map(|key| (Kind::Unit, &**key)))
         .chain(processes().map(|process| (Kind::Container, process.container_id.as_str())))
         .chain(processes().map(|process| (Kind::Pod, process.pod_uid.as_str())))
         .chain(subnets.iter().map(|(_, name)| (Kind::Subnet, name.as_str())))
@@ -78,10 +80,18 @@ pub(super) fn build<N: IdResolver>(
     .with_dnat_mappings(inventory.forwardings()))
 }
 
-/// Empty if the process has that name anyway, so that it stays one service with namesakes that declare none.
-fn declared_service(process: &wire::Process) -> &str {
-    let is_own_name = process.service == process.name && service_of_unit(&process.unit).is_empty();
-    if is_own_name { "" } else { &process.service }
+/// The [key](Qualifiers::key) of the service that a process declares. Empty if it has that name anyway, so
+/// that it stays one service with namesakes that declare none.
+fn declared_service(process: &wire::Process) -> Cow<'_, str> {
+    let wire::Process { name, service, environment, namespace, pod_uid, .. } = process;
+    let unit = service_of_unit(&process.unit);
+    let qualifiers = Qualifiers { environment, namespace };
+    // A pod's service has those of Kubernetes.
+    if qualifiers.is_empty() || !pod_uid.is_empty() {
+        return if service == name && unit.is_empty() { "" } else { service.as_str() }.into();
+    }
+    let name = [service.as_str(), unit, name.as_str()].into_iter().find(|name| !name.is_empty());
+    name.map(|name| qualifiers.key(name)).unwrap_or_default().into()
 }
 
 /// An address's subnet and its name; `None` for loopback and single-host addresses.

@@ -17,7 +17,7 @@ pub struct ProcessTags {
     pub process_id: u32,
     /// Only set for systemd units that identify a service.
     pub unit_id: u32,
-    /// The service name that it declares, which is of the same kind as a unit's.
+    /// The service that it declares, with its qualifiers. It is of the same kind as a unit's.
     pub declared_id: u32,
     pub container_id: u32,
     /// Its pod; `None` outside Kubernetes.

@@ -53,6 +53,12 @@ impl ResourceTags {
         self.ids.iter().find(|(known, _)| *known == kind).map_or(0, |(_, id)| *id)
     }
 
+    /// Its ID, if it is a service that is registered with a port. A bare address names no particular process.
+    pub(super) fn registered_service(&self) -> Option<u32> {
+        let (kind, id) = self.own();
+        (kind == Kind::Service && self.matchers.iter().any(|matcher| matcher.port != 0)).then_some(id)
+    }
+
     fn was_live(&self, second: u32) -> bool {
         self.since <= second && (self.until == 0 || second < self.until)
     }
@@ -76,6 +82,10 @@ impl Network {
         let first = |kind| resources_at.iter().map(|resource| resource.id_of(kind)).find(|id| *id != 0);
         let [cluster_id, vpc_id] = [Kind::PodCluster, Kind::Vpc].map(|kind| first(kind).unwrap_or(0));
         Self { cluster_id, vpc_id }
+    }
+
+    pub(super) fn is_cluster(self) -> bool {
+        self.cluster_id != 0
     }
 
     /// Whether a host known to be in `other` can also be in this network.

@@ -1,9 +1,10 @@
 //! Gives a service the ID of its full identity: environment, namespace and name.
 //!
 //! [`super::tags`] finds the name. Each other part comes from the first of: the operator's definition of the
-//! service, the agent on its host, its pod, and what third-party telemetry says about itself. The last
-//! applies only if the telemetry also named the service, because spans must stay with the requests that an
-//! agent observes for the same process. Discovered services have their identity from the controller.
+//! service, the process's variables, the agent on its host, its pod, and what third-party telemetry says
+//! about itself. The last applies only if the telemetry also named the service, because spans must stay with
+//! the requests that an agent observes for the same process. Discovered services have their identity from
+//! the controller.
 //!
 //! Every service that rows refer to is reported as a resource, so that a name counts as ambiguous only if
 //! it is in use twice: most process names never name a service.
@@ -123,6 +124,7 @@ impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
         };
         // A pod's ID would stand for another workload.
         let Some(name) = name else { return Ok(if kind == Kind::Pod { 0 } else { id }) };
+        let (name, own) = if kind == Kind::Unit { Qualifiers::split(&name) } else { (name.as_str(), own) };
         let pod_namespace = match tags.pod_ns_id {
             0 => None,
             id => self.dictionary.resolve(Kind::PodNs, id)?.and_then(|key| resources.name(Kind::PodNs, &key)),
@@ -131,8 +133,8 @@ impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
         let qualifiers = own.or(of_pod).or(outer);
         let (kind, key, name) = match kind {
             // The dictionary has the pod's key, and its name is forgotten some time after it has ended.
-            Kind::Pod => (Kind::PodGroup, name.clone(), resources.name(kind, &name)),
-            _ => (kind, qualifiers.key(&name), Some(name)),
+            Kind::Pod => (Kind::PodGroup, name.to_owned(), resources.name(kind, name)),
+            _ => (kind, qualifiers.key(name), Some(name.to_owned())),
         };
         let id = match kind {
             // Senders choose these qualifiers freely.

@@ -29,6 +29,9 @@ use super::{
 /// Completes the identity of a peer's service, given what its own telemetry says.
 type Complete<'a> = dyn FnMut(Tags, Qualifiers<'_>, SpanNames<'_>) -> Tags + 'a;
 
+/// An address and a port, which is 0 if the client used the server's own.
+type Dialed = ([u8; 16], u16);
+
 /// Identifies a peer by the batch's own indexes and numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Key {
@@ -38,8 +41,8 @@ struct Key {
     server: u32,
     port: u16,
     ip_protocol: u8,
-    /// The address index and port that the client connected to; only for servers.
-    dialed: (u32, u16),
+    /// The address and port that the client connected to; only for servers.
+    dialed: Dialed,
     /// The row's own only if its PID changed hands within the batch, so that rows share their lookups.
     period: Period,
 }
@@ -70,6 +73,7 @@ pub(super) fn resolve(
     let addresses = batch.ips()?;
     let address = |at: u32| addresses.get(at as usize).copied().unwrap_or_default();
     let agent = finder.agent();
+    let dialed = (side == tags::RowSide::Server).then(|| dialed(finder, batch, &addresses)).transpose()?;
     let period = |pid: u64, row: usize| {
         let is_constant = agent.is_none_or(|agent| agent.processes().is_constant(pid as u32, periods.batch));
         if is_constant { periods.batch } else { periods.row(row) }
@@ -79,7 +83,7 @@ pub(super) fn resolve(
         finder.period = period;
         let server = ServerAddress { ip: address(server), port, ip_protocol };
         let is_server = side == tags::RowSide::Server;
-        let dialed = ServerAddress { ip: address(dialed.0), port: dialed.1, ip_protocol };
+        let dialed = ServerAddress { ip: dialed.0, port: dialed.1, ip_protocol };
         let tags = finder.find_dialed(&Peer { ip: address(own), pid, is_server, server }, &dialed);
         identify(tags, Qualifiers::default(), SpanNames::default())
     };
@@ -95,11 +99,8 @@ pub(super) fn resolve(
             let pids = batch.numbers(pids.0, pids.1, u32::MAX.into())?;
             let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
             let protocols = batch.numbers("protocol", PROTOCOL, u8::MAX.into())?;
-            let dialed_ips = batch.indexes("dialed_ip", DIALED_IP, addresses.len())?;
-            let dialed_ports = batch.numbers("dialed_port", DIALED_PORT, u16::MAX.into())?;
-            let dialed = |row| (dialed_ips.at(row) as u32, dialed_ports.at(row) as u16);
             let key = |row| Key {
-                dialed: if side == tags::RowSide::Server { dialed(row) } else { (0, 0) },
+                dialed: dialed.as_ref().map(|of_row| of_row(row)).unwrap_or_default(),
                 address: ips.at(row) as u32,
                 pid: pids.at(row) as u32,
                 server: servers.at(row) as u32,
@@ -127,6 +128,32 @@ pub(super) fn resolve(
         }
     }
     Ok(())
+}
+
+/// Returns a function from a row to what its client connected to. If the client is on another Kubernetes
+/// node, only that node knows which service it has translated to the pod's address.
+fn dialed<'a, 'hosts>(
+    finder: &TagResolver<'hosts>,
+    batch: &'a BatchColumns,
+    addresses: &'a [[u8; 16]],
+) -> Result<impl Fn(usize) -> Dialed + use<'a, 'hosts>, Malformed> {
+    let hosts = finder.remote_hosts(addresses);
+    let clients = batch.indexes("client_ip", CLIENT_IP, addresses.len())?;
+    let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;
+    let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
+    let protocols = batch.numbers("protocol", PROTOCOL, u8::MAX.into())?;
+    let dialed_ips = batch.indexes("dialed_ip", DIALED_IP, addresses.len())?;
+    let dialed_ports = batch.numbers("dialed_port", DIALED_PORT, u16::MAX.into())?;
+    let address = move |at: u64| addresses.get(at as usize).copied().unwrap_or_default();
+    let by_host = move |row| {
+        let host = (*hosts.get(clients.at(row) as usize)?)?;
+        let ip = address(servers.at(row));
+        host.dialed(&ServerAddress { ip, port: ports.at(row) as u16, ip_protocol: protocols.at(row) as u8 })
+    };
+    Ok(move |row| match dialed_ports.at(row) as u16 {
+        0 => by_host(row).map(|dialed| (dialed.ip, dialed.port)).unwrap_or_default(),
+        port => (address(dialed_ips.at(row)), port),
+    })
 }
 
 /// Appends the tag columns of rows from third-party telemetry. They describe the source, except for the

@@ -99,6 +99,8 @@ pub struct AgentView {
     machine: u64,
     seen_servers: HashMap<ServerAddress, SeenServer>,
     forwardings: Box<[Forwarding]>,
+    /// For each server that the host forwards to, the address that clients use; `None` if there are several.
+    dialed: HashMap<ServerAddress, Option<ServerAddress>>,
     host: HostTags,
     processes: Processes,
     /// UIDs of the pods on this host, sorted.
@@ -168,7 +170,12 @@ impl AgentView {
 
     /// Sets the host's DNAT mappings.
     pub fn with_dnat_mappings(self, forwardings: &[Forwarding]) -> Self {
-        Self { forwardings: forwardings.into(), ..self }
+        let mut dialed = HashMap::default();
+        for forwarding in forwardings {
+            let only = dialed.entry(forwarding.server).or_insert(Some(forwarding.dialed));
+            *only = only.filter(|only| *only == forwarding.dialed);
+        }
+        Self { forwardings: forwardings.into(), dialed, ..self }
     }
 
     /// Sets the host's display address.
@@ -213,19 +220,27 @@ impl AgentView {
         self.forwardings.iter().find(|known| known.dialed == *dialed).map(|known| &known.server)
     }
 
+    /// The only address that the host forwards to a server.
+    pub(super) fn dialed(&self, server: &ServerAddress) -> Option<ServerAddress> {
+        *self.dialed.get(server)?
+    }
+
     /// The addresses that the host forwards ports of `ip` to.
     pub(super) fn dnat_targets(&self, ip: [u8; 16]) -> impl Iterator<Item = [u8; 16]> {
         self.forwardings.iter().filter(move |known| known.dialed.ip == ip).map(|known| known.server.ip)
     }
 
-    /// The addresses that processes with this name listen on, as seen from other hosts.
-    pub(super) fn ports_of(&self, process_id: u32) -> impl Iterator<Item = ServerAddress> {
-        let is_one =
-            move |pid: &u32| self.processes.latest(*pid).is_some_and(|one| one.process_id == process_id);
-        let own = self.listeners.iter().filter(move |(_, pid)| is_one(pid));
-        own.filter_map(|(server, _)| {
+    /// The addresses at which other hosts reach a process. One without a listener, such as a worker, has those
+    /// of the processes with its name.
+    pub(super) fn ports_of(&self, process: &ProcessTags) -> impl Iterator<Item = ServerAddress> {
+        let listens = self.listeners.iter().any(|(_, pid)| *pid == process.pid);
+        let is_namesake =
+            move |pid| self.processes.latest(pid).is_some_and(|one| one.process_id == process.process_id);
+        let is_own = move |pid| if listens { pid == process.pid } else { is_namesake(pid) };
+        let own = self.listeners.iter().filter(move |(_, pid)| is_own(*pid)).filter_map(|(server, _)| {
             Some(ServerAddress { ip: if server.ip == ANY { self.address? } else { server.ip }, ..*server })
-        })
+        });
+        own.flat_map(|server| std::iter::once(server).chain(self.dialed(&server)))
     }
 
     pub(super) fn subnet(&self, ip: &[u8; 16]) -> Option<u32> {

@@ -81,8 +81,8 @@ pub(super) struct TagResolver<'a> {
     matches: HashMap<ServerAddress, Rc<AddressMatch<'a>>>,
     /// Cache of the tags shared by all peers on a host.
     hosts: HashMap<*const AgentView, Tags>,
-    /// Cache of registered services, by host and process name.
-    services: HashMap<(*const AgentView, u32), u32>,
+    /// Cache of registered services, by host, process name and PID.
+    services: HashMap<(*const AgentView, u32, u32), u32>,
 }
 
 /// What an address, or an address and port, resolves to.
@@ -128,6 +128,12 @@ impl<'a> TagResolver<'a> {
         (owner.is_connected || !self.remote.is_some_and(|remote| remote.found_none(ip))).then_some(owner)
     }
 
+    /// The other host that has each of these addresses. Empty outside of Kubernetes.
+    pub(super) fn remote_hosts(&self, addresses: &[[u8; 16]]) -> Vec<Option<&'a AgentView>> {
+        let Some(agent) = self.agent.filter(|_| self.network.is_cluster()) else { return vec![] };
+        addresses.iter().map(|ip| self.owner(ip).filter(|host| !std::ptr::eq(*host, agent))).collect()
+    }
+
     /// Resolves the tags for one side of a row.
     pub(super) fn find(&mut self, peer: &Peer) -> Tags {
         self.find_dialed(peer, &ServerAddress::default())
@@ -166,7 +172,12 @@ impl<'a> TagResolver<'a> {
                 // There may be several backends, so only use the tags that they have in common.
                 match self.dnat_backend(host, peer, reached) {
                     Some(&ProcessTags { process_id, unit_id, declared_id, .. }) => {
-                        Tags { process_id, unit_id, auto_service_id: declared_id, ..tags }
+                        let registered_id = registered_at(peer, reached).unwrap_or(0);
+                        with_declared_service(
+                            Tags { process_id, unit_id, ..tags },
+                            registered_id,
+                            declared_id,
+                        )
                     }
                     None => tags,
                 }
@@ -269,23 +280,33 @@ impl<'a> TagResolver<'a> {
             // The machine that the process runs on.
             None => with_resources(tags, reached, is_machine),
         };
-        let service_id =
-            if tags.service_id == 0 { self.service_of(view, process_id) } else { tags.service_id };
-        Tags { service_id, auto_service_id: *declared_id, tag_source: source as u8, ..tags }
+        let registered_id = registered_at(peer, reached).unwrap_or_else(|| self.service_of(view, process));
+        with_declared_service(Tags { tag_source: source as u8, ..tags }, registered_id, *declared_id)
     }
 
-    /// The registered service that a process belongs to, even when it acts as a client: the one on the ports
-    /// that processes with its name listen on. 0 if there is none or several.
-    fn service_of(&mut self, view: &AgentView, process_id: u32) -> u32 {
+    /// The registered service that a process belongs to, even when it acts as a client: the one on its ports.
+    /// 0 if there is none or several.
+    fn service_of(&mut self, view: &AgentView, process: &ProcessTags) -> u32 {
         let find = || {
             let all = self.snapshot.resources();
             let reached =
-                view.ports_of(process_id).flat_map(|port| all.resources_at(self.network, &port, self.second));
-            unique_id(
-                reached.map(ResourceTags::own).filter(|(kind, _)| *kind == Kind::Service).map(|(_, id)| id),
-            )
+                view.ports_of(process).flat_map(|port| all.resources_at(self.network, &port, self.second));
+            unique_id(reached.filter_map(ResourceTags::registered_service))
         };
-        *self.services.entry((std::ptr::from_ref(view), process_id)).or_insert_with(find)
+        *self.services.entry((std::ptr::from_ref(view), process.process_id, process.pid)).or_insert_with(find)
+    }
+}
+
+/// The service that is registered at a server's port.
+fn registered_at(peer: &Peer, reached: &[&ResourceTags]) -> Option<u32> {
+    reached.iter().filter(|_| peer.is_server).find_map(|resource| resource.registered_service())
+}
+
+/// Passes the name that a registry or else the process itself declares on to [`choose_auto_tags`].
+fn with_declared_service(tags: Tags, registered_id: u32, declared_id: u32) -> Tags {
+    match registered_id {
+        0 => Tags { auto_service_type: Kind::Unit as u8, auto_service_id: declared_id, ..tags },
+        id => Tags { auto_service_type: Kind::Service as u8, auto_service_id: id, service_id: id, ..tags },
     }
 }
 
@@ -390,8 +411,7 @@ fn with_resource(mut tags: Tags, resource: &ResourceTags) -> Tags {
 /// nginx is `nginx` and Redis is `redis-server`, with or without systemd, because units that merely launch
 /// other programs have no ID here (see [`super::service_of_unit`]). The internet and bare addresses have ID 0
 /// and display as the address. A pod without a known cluster has no name, so its process is used instead. A
-/// registry's name for a process is less specific than the process name, so it only appears in the `service`
-/// tag. A name that the process declares is passed in `auto_service_id`, and beats its unit's and its own.
+/// declared name ([`with_declared_service`]) beats those that are guessed from the unit and the process.
 fn choose_auto_tags(tags: Tags) -> Tags {
     let address = if tags.l3_epc_id == INTERNET_EPC { Kind::Internet } else { Kind::Ip };
     let pod = (Kind::Pod as u8, if tags.pod_cluster_id == 0 { 0 } else { tags.pod_id });
@@ -407,7 +427,7 @@ fn choose_auto_tags(tags: Tags) -> Tags {
     let (auto_service_type, auto_service_id) = first(&[
         (Kind::PodService as u8, tags.pod_service_id),
         (Kind::PodGroup as u8, tags.pod_group_id),
-        (Kind::Unit as u8, tags.auto_service_id),
+        (tags.auto_service_type, tags.auto_service_id),
         (Kind::Unit as u8, tags.unit_id),
         process,
         (Kind::Service as u8, tags.service_id),

@@ -47,6 +47,13 @@ impl<'a> Qualifiers<'a> {
         format!("{name}{SEPARATOR}{environment}{SEPARATOR}{namespace}")
     }
 
+    /// The name and the qualifiers in a [`Self::key`].
+    pub fn split(key: &'a str) -> (&'a str, Self) {
+        let mut parts = key.split(SEPARATOR);
+        let [name, environment, namespace] = std::array::from_fn(|_| parts.next().unwrap_or(""));
+        (name, Self { environment, namespace })
+    }
+
     /// What is displayed after an ambiguous name: `prod/shop`, `prod`, `shop` or `none`.
     pub fn detail(self) -> String {
         match (self.environment, self.namespace) {

@@ -65,11 +65,21 @@ impl Agent {
 
 /// A host on which the process `api` is the server.
 pub(crate) fn inventory() -> Body {
+    declaring("")
+}
+
+/// The same, with the environment that the process declares.
+fn declaring(environment: &str) -> Body {
     let addresses = vec![Address { ip: SERVER.to_vec(), prefix_length: 24 }];
     Body::Inventory(InventoryUpdate {
         version: 1,
         full: true,
-        processes: vec![Process { pid: 7, name: "api".to_owned(), ..Process::default() }],
+        processes: vec![Process {
+            pid: 7,
+            name: "api".to_owned(),
+            environment: environment.to_owned(),
+            ..Process::default()
+        }],
         listeners: vec![Listener { ip: SERVER.to_vec(), port: 80, ip_protocol: 6, pid: 7 }],
         interfaces: vec![Interface { addresses, ..Interface::default() }],
         ..InventoryUpdate::default()
@@ -127,6 +137,12 @@ async fn processes_and_defined_services_are_qualified_by_their_hosts_environment
                  GROUP BY 1, 2 ORDER BY 1";
     node.expect_rows(hosts, json!([["web-1", "api (prod)"], ["web-2", "api (prod)"]])).await;
     assert_eq!(node.sql("", "SHOW TAG process VALUES FROM l7_flow_log").await.rows().len(), 1);
+    let mut declared = vec![];
+    for (host, environment) in [("web-5", "qa"), ("web-6", "staging")] {
+        declared.push(Agent::connect(&node, host, "prod", declaring(environment)).await);
+    }
+    let theirs = "process_1 = 'api' AND host_1 IN ('web-3', 'web-5', 'web-6')";
+    expect_servers(&node, &mut declared, theirs, json!(["api (qa)", "api (staging)"])).await;
 
     let define = ["tag", "service", "billing-api", "--as", "billing", "--process", "api"];
     assert_eq!(node.ctl(&[&define[..], &["--namespace", "shop"]].concat()).await.0, Some(0));

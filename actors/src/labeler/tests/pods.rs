@@ -151,10 +151,6 @@ fn request_keeps_the_service_that_it_was_addressed_to() {
     let matchers = ["10.96.0.11:80/6", ":30081/6"];
     let admin = resource(&numbers, "pod_service:admin", &["pod_ns:shop", "pod_cluster:c1"], &matchers);
     let snapshot = cluster(&numbers).with_resources([admin]);
-    let address = |text| {
-        let AddressMatcher { ip, port, .. } = AddressMatcher::parse(text).unwrap();
-        ServerAddress { ip, port, ip_protocol: 6 }
-    };
     for (server, pid, dialed, expected) in [
         ("10.42.0.7:80", 7, "10.96.0.11:80", "pod_service:admin | pod:web-1 | process"),
         ("10.42.1.7:80", 0, "10.0.0.1:30081", "pod_service:admin | pod:web-2 | resource"),
@@ -169,7 +165,7 @@ fn request_keeps_the_service_that_it_was_addressed_to() {
 }
 
 #[test]
-fn registered_service_tags_otherwise_unknown_peers() {
+fn registered_service_beats_the_name_of_its_process() {
     let numbers = FakeDictionary::default();
     let matchers = ["10.0.0.9:5432/6", "10.0.0.50:8080/6", "10.42.1.7:80/6"];
     let resources = [
@@ -183,7 +179,7 @@ fn registered_service_tags_otherwise_unknown_peers() {
     for (address, expected) in [
         ("10.0.0.50:8080", "service:orders | ip: | resource"),
         ("10.0.0.50:8081", "ip: | ip: | none"),
-        ("10.0.0.9:5432", "process:postgres | process:postgres | listener"),
+        ("10.0.0.9:5432", "service:orders | process:postgres | listener"),
         ("10.42.1.7:80", "pod_service:web | pod:web-2 | resource"),
         ("203.0.113.9:443", "lb:front | lb:front | resource"),
     ] {
@@ -197,11 +193,65 @@ fn registered_service_tags_otherwise_unknown_peers() {
     // The same process as a client, from any address.
     for ip in ["10.0.0.9", "127.0.0.1"] {
         let client = Peer { ip: cell(ip), pid: 9, is_server: false, server: ServerAddress::default() };
+        let tags = find(&snapshot, 79, NOW, &client);
+        assert_eq!(numbers.name(Kind::Service, tags.service_id), "orders", "{ip}");
+        assert_eq!(named(&numbers, tags), "service:orders | process:postgres | process", "{ip}");
+    }
+}
+
+fn address(text: &str) -> ServerAddress {
+    let AddressMatcher { ip, port, .. } = AddressMatcher::parse(text).unwrap();
+    ServerAddress { ip, port, ip_protocol: 6 }
+}
+
+#[test]
+fn callers_with_one_name_each_get_the_service_that_is_registered_at_their_own_port() {
+    let numbers = FakeDictionary::default();
+    let sockets = [("0.0.0.0", 81, 6, 1), ("172.17.0.2", 80, 6, 2), ("0.0.0.0", 83, 6, 3)];
+    let processes = [1, 2, 3].map(|pid| (pid, "java", "", ""));
+    let published = Forwarding { dialed: address("10.0.0.9:82"), server: address("172.17.0.2:80") };
+    let host = view(&numbers, "web", &processes, &sockets, &["10.0.0.9"], ("10.0.0.0", 24))
+        .with_display_address(Some(cell("10.0.0.9")))
+        .with_dnat_mappings(&[published]);
+    let snapshot = Snapshot::default().with([(71, Arc::new(host))]).with_resources([
+        resource(&numbers, "service:cart", &[], &["10.0.0.9:81/6"]),
+        resource(&numbers, "service:stock", &[], &["10.0.0.9:82/6"]),
+        resource(&numbers, "service:whole-host", &[], &["10.0.0.9"]),
+    ]);
+    for (pid, expected) in [(1, "service:cart"), (2, "service:stock"), (3, "process:java")] {
+        let client = Peer { ip: cell("10.0.0.9"), pid, is_server: false, server: ServerAddress::default() };
         assert_eq!(
-            numbers.name(Kind::Service, find(&snapshot, 79, NOW, &client).service_id),
-            "orders",
-            "{ip}"
+            named(&numbers, find(&snapshot, 71, NOW, &client)),
+            format!("{expected} | process:java | process")
         );
+    }
+}
+
+#[test]
+fn a_servers_rows_get_the_service_that_the_clients_node_has_translated() {
+    let numbers = FakeDictionary::default();
+    let admin =
+        resource(&numbers, "pod_service:admin", &["pod_ns:shop", "pod_cluster:c1"], &["10.96.0.11:80/6"]);
+    let snapshot = cluster(&numbers).with_resources([admin]);
+    let to_pod = |dialed| Forwarding { dialed: address(dialed), server: address("10.42.0.7:80") };
+    for (forwardings, expected) in [
+        (vec![to_pod("10.96.0.11:80")], "admin"),
+        (vec![to_pod("10.96.0.11:80"), to_pod("10.96.0.10:80")], "web"),
+        (vec![], "web"),
+    ] {
+        let of_client = AgentView::clone(snapshot.agent(73).unwrap()).with_dnat_mappings(&forwardings);
+        let snapshot = snapshot.with([(73, Arc::new(of_client))]);
+        let cells =
+            [("time", NOW.into()), ("server_ip", 1), ("server_port", 80), ("protocol", 6), ("server_pid", 7)];
+        let columns = Columns {
+            addresses: vec![vec![10, 0, 0, 3], vec![10, 42, 0, 7]],
+            cells: APPLICATION_MAP_1S.cells(cells.map(|(name, cell)| (name, vec![cell]))),
+            ..Columns::default()
+        };
+        let input = Input { snapshot: &snapshot, names: &numbers, id: ID };
+        let rows = input.label_columns(&APPLICATION_MAP_1S, 1, columns).unwrap();
+        let service = rows.column("auto_service_id_1").unwrap().number(0) as u32;
+        assert_eq!(numbers.name(Kind::PodService, service), expected, "{forwardings:?}");
     }
 }
 

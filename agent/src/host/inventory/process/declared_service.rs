@@ -1,4 +1,4 @@
-//! Finds the service name that a process declares for its SDK. No I/O.
+//! Finds the service that a process declares for its SDK. No I/O.
 //!
 //! Variables are inherited, and often shared by all containers of a project, so they also reach programs that
 //! ignore them. Those keep their own names.
@@ -29,30 +29,39 @@ pub(super) fn applies_to(executable: &str, is_started_alone: bool) -> bool {
     is_runtime(executable) || (!is_one_of(&INFRASTRUCTURE, executable) && (is_started_alone || !is_system))
 }
 
-/// The declared name, in the SDKs' order of precedence. `variables` are like `NAME=value`.
-pub(super) fn find(arguments: &[String], variables: &[String]) -> Option<String> {
+/// The declared name, environment and namespace, each in the SDKs' order of precedence, or else empty.
+/// `variables` are like `NAME=value`.
+pub(super) fn find(arguments: &[String], variables: &[String]) -> [String; 3] {
     let value = |all: &[String], prefix: &str| {
         all.iter().rev().find_map(|it| it.strip_prefix(prefix)).map(|value| value.trim().to_owned())
     };
-    let attribute = |attributes: String| {
-        let mut pairs = attributes.split(',').filter_map(|pair| pair.split_once('='));
-        let (_, name) = pairs.find(|(key, _)| key.trim() == "service.name")?;
-        String::from_utf8(percent_decoded(name.trim().as_bytes())).ok()
+    let lists =
+        [value(arguments, "-Dotel.resource.attributes="), value(variables, "OTEL_RESOURCE_ATTRIBUTES=")];
+    let attribute = |name: &str| {
+        let pairs = lists.iter().flatten().flat_map(|list| list.split(','));
+        let (_, value) = pairs.filter_map(|pair| pair.split_once('=')).find(|(key, _)| key.trim() == name)?;
+        String::from_utf8(percent_decoded(value.trim().as_bytes())).ok()
     };
     let names = [
         value(arguments, "-Dotel.service.name="),
         value(variables, "OTEL_SERVICE_NAME="),
-        value(arguments, "-Dotel.resource.attributes=").and_then(attribute),
-        value(variables, "OTEL_RESOURCE_ATTRIBUTES=").and_then(attribute),
+        attribute("service.name"),
         value(arguments, "-Dskywalking.agent.service_name="),
         value(variables, "SW_AGENT_NAME="),
         value(arguments, "-Ddd.service="),
         value(variables, "DD_SERVICE="),
     ];
-    let is_name = |name: &String| {
+    let environments = [
+        attribute("deployment.environment.name"),
+        attribute("deployment.environment"),
+        value(arguments, "-Ddd.env="),
+        value(variables, "DD_ENV="),
+    ];
+    let is_name = |name: &&String| {
         !name.is_empty() && !name.starts_with("unknown_service") && !name.contains(char::is_control)
     };
-    names.into_iter().flatten().find(is_name)
+    let first = |all: &[Option<String>]| all.iter().flatten().find(is_name).cloned().unwrap_or_default();
+    [first(&names), first(&environments), first(&[attribute("service.namespace")])]
 }
 
 fn is_one_of(names: &[&str], executable: &str) -> bool {
@@ -71,13 +80,18 @@ mod tests {
     fn the_first_declaration_that_an_sdk_reads_wins() {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         for (arguments, variables, expected) in [
-            ("celery", "HOME=/ OTEL_SERVICE_NAME=store-worker", Some("store-worker")),
-            ("java -Dotel.service.name=cart", "OTEL_SERVICE_NAME=shop", Some("cart")),
-            ("node", "OTEL_SERVICE_NAME= OTEL_RESOURCE_ATTRIBUTES=a=b,service.name=a%2Cb", Some("a,b")),
-            ("node", "DD_SERVICE=old SW_AGENT_NAME=new", Some("new")),
-            ("node", "OTEL_SERVICE_NAME=unknown_service:node MY_OTEL_SERVICE_NAME=x", None),
+            ("celery", "HOME=/ OTEL_SERVICE_NAME=store-worker", "store-worker//"),
+            ("java -Dotel.service.name=cart", "OTEL_SERVICE_NAME=shop", "cart//"),
+            ("node", "OTEL_SERVICE_NAME= OTEL_RESOURCE_ATTRIBUTES=a=b,service.name=a%2Cb", "a,b//"),
+            ("node", "DD_SERVICE=old SW_AGENT_NAME=new DD_ENV=prod", "new/prod/"),
+            ("node", "OTEL_SERVICE_NAME=unknown_service:node MY_OTEL_SERVICE_NAME=x", "//"),
+            (
+                "node",
+                "DD_ENV=old OTEL_RESOURCE_ATTRIBUTES=deployment.environment=qa,service.namespace=shop",
+                "/qa/shop",
+            ),
         ] {
-            assert_eq!(find(&words(arguments), &words(variables)).as_deref(), expected, "{variables}");
+            assert_eq!(find(&words(arguments), &words(variables)).join("/"), expected, "{variables}");
         }
     }
 

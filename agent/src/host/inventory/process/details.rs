@@ -60,12 +60,16 @@ fn read_with_parents(pid: u32, stat: &Stat, parents: u32) -> Process {
         if container_id.is_empty() { Owner::default() } else { containers::owner(&container_id, pid) };
     let status = read_text(pid, "status").unwrap_or_default();
     let is_started_alone = !container_id.is_empty() || process::parse_parent(&status) == Some(1);
+    let [service, environment, namespace] =
+        read_service(pid, &arguments, is_started_alone).unwrap_or_default();
     Process {
         pid,
         start_ticks: stat.start_ticks,
         started: started(host_started(), stat.start_ticks),
         ended: 0,
-        service: read_service(pid, &arguments, is_started_alone).unwrap_or_default(),
+        service,
+        environment,
+        namespace,
         name: read_name(pid, &stat.comm, &arguments, &status, owner.name, parents),
         unit: if unit.is_empty() { owner.service.unwrap_or_default() } else { unit },
         container_id,
@@ -74,18 +78,20 @@ fn read_with_parents(pid: u32, stat: &Stat, parents: u32) -> Process {
     }
 }
 
-/// The service name that a process declares. Nothing else of its environment is kept.
-fn read_service(pid: u32, arguments: &[String], is_started_alone: bool) -> Option<String> {
+/// The service that a process declares. Nothing else of its variables is kept.
+fn read_service(pid: u32, arguments: &[String], is_started_alone: bool) -> Option<[String; 3]> {
     let executable = proc::link(pid, "exe")?;
     let executable = executable.to_str()?.trim_end_matches(" (deleted)");
     if !declared_service::applies_to(executable, is_started_alone) {
         return None;
     }
     let moved = || declared_service::is_runtime(executable).then(|| environment::current(pid, executable))?;
-    let mut name =
-        declared_service::find(arguments, &environment::initial(pid).or_else(moved).unwrap_or_default())?;
-    shorten(&mut name, NAME_MAX);
-    Some(name)
+    let mut parts =
+        declared_service::find(arguments, &environment::initial(pid).or_else(moved).unwrap_or_default());
+    for part in &mut parts {
+        shorten(part, NAME_MAX);
+    }
+    Some(parts)
 }
 
 /// Determines a process's name, consulting other sources if its command line is not enough.
