@@ -31,7 +31,7 @@ pub(crate) fn decode(builder: &mut Builder<'_>, body: Field<'_>, signal: Signal)
             return spans::decode(builder, entry);
         }
         let [resource, scopes] = entry.fields([(1, "resource"), (2, scopes)])?;
-        let (resource, types) = typed_pairs(builder, resource.field(1, "attributes")?)?;
+        let (resource, types) = typed_pairs(builder, resource.field(1, "attributes")?, None)?;
         let resource = builder.attributes(resource)?;
         builder.start_group(resource.clone())?;
         builder.describe_resource(ResourceDetails { types, ..ResourceDetails::default() });

@@ -163,11 +163,8 @@ impl Parser for Http1 {
             out.push(if is_mid_chunks { Message::LostMidResponse } else { Message::Lost });
         }
         // A request whose head is still incomplete has missed its response, and must not get the next one.
-        if has_unmatched_response
-            && self.requests.body == Body::None
-            && self.requests.stream.carry().is_some()
-        {
-            self.requests.stream.abandon();
+        if has_unmatched_response && requests.body == Body::None && requests.stream.carry().is_some() {
+            requests.stream.abandon();
         }
         if let Some(begin) = self.upgraded {
             let rest = self.responses.stream.progress().0.saturating_sub(begin);
