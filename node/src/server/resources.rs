@@ -51,7 +51,7 @@ pub(super) fn copy_to_store(
     disk: Disk,
     store: Store,
 ) -> Result<impl Future<Output = ()>, local_state::Error> {
-    Ok(copy(resources.clone(), Unstored::load(disk, resources)?, store))
+    Ok(Box::pin(copy(resources.clone(), Unstored::load(disk, resources)?, store)))
 }
 
 async fn copy(resources: Resources, unstored: Unstored, store: Store) {
