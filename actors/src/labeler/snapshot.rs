@@ -230,8 +230,8 @@ impl AgentView {
         self.forwardings.iter().filter(move |known| known.dialed.ip == ip).map(|known| known.server.ip)
     }
 
-    /// The addresses at which other hosts reach a process. One without a listener, such as a worker, has those
-    /// of the processes with its name.
+    /// The addresses at which other hosts reach a process. One without a listener, such as a worker, has
+    /// those of the processes with its name.
     pub(super) fn ports_of(&self, process: &ProcessTags) -> impl Iterator<Item = ServerAddress> {
         let listens = self.listeners.iter().any(|(_, pid)| *pid == process.pid);
         let is_namesake =

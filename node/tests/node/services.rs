@@ -33,10 +33,20 @@ pub(crate) struct Agent {
 
 impl Agent {
     pub(crate) async fn connect(node: &Node, host: &str, environment: &str, report: Body) -> Self {
+        Self::on_machine(node, host, host, environment, report).await
+    }
+
+    pub(crate) async fn on_machine(
+        node: &Node,
+        machine_id: &str,
+        host: &str,
+        environment: &str,
+        report: Body,
+    ) -> Self {
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
             key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
-            machine_id: host.to_owned(),
+            machine_id: machine_id.to_owned(),
             hostname: host.to_owned(),
             labels: [("environment".to_owned(), environment.to_owned())].into(),
             sources: vec![SOURCE.to_owned()],
@@ -55,7 +65,7 @@ impl Agent {
         Self { sender, acks, id: welcome.agent_id, batches: 0, _responses: responses }
     }
 
-    async fn observe_request(&mut self) {
+    pub(crate) async fn observe_request(&mut self) {
         self.batches += 1;
         let seq = seq(1, self.batches);
         self.sender.send(requests(self.id, seq, 1, now())).await.unwrap();

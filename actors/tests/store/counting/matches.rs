@@ -93,8 +93,9 @@ async fn insert(store: &Store, cases: &[(u32, Vec<Observer>)], seconds: Range<u3
         let Observer { point, agent, server, client, has, skew, connection, protocol, is_parsed, hop } =
             *observer;
         format!(
-            "SELECT number AS n, toDateTime({START} + {skew} + n) AS at, {case} AS id, {} AS point, {agent} AS \
-             agent, intHash64({case} * 9 + {server}) AS server, {client} AS client, {protocol} AS transport, \
+            "SELECT number AS n, toDateTime({START} + {skew} + n) AS at, {case} AS id, {} AS point, \
+             {agent} AS agent, intHash64({case} * 9 + {server}) AS server, {client} AS client, \
+             {protocol} AS transport, \
              intHash32({case} * 9000 + {connection} * 1000 + n) AS seq, {is_parsed} AS parsed, {} AS hop \
              FROM numbers({}, {}) WHERE {has}",
             point as u8,
@@ -127,8 +128,8 @@ async fn insert(store: &Store, cases: &[(u32, Vec<Observer>)], seconds: Range<u3
         ),
     ] {
         let sql = format!(
-            "INSERT INTO {table} (time, {columns}, {shared}) SELECT {values}, id, id, 1, point, agent, server, \
-             client, transport FROM flow_log.observed WHERE {condition}"
+            "INSERT INTO {table} (time, {columns}, {shared}) SELECT {values}, id, id, 1, point, agent, \
+             server, client, transport FROM flow_log.observed WHERE {condition}"
         );
         store.rows(&sql).await.unwrap();
     }
@@ -142,7 +143,8 @@ async fn check(store: &Store, cases: &[(&str, Vec<Observer>, u32)], wrong: &mut 
     {
         for filter in ["1 = 1", "auto_service_id_0 = 0", "server_key > 0", "pid_0 >= 0"] {
             let query = format!(
-                "SELECT auto_service_id_1, Sum({metric}) FROM {table} WHERE time >= {START} AND {filter} GROUP BY 1"
+                "SELECT auto_service_id_1, Sum({metric}) FROM {table} WHERE time >= {START} AND {filter} \
+                 GROUP BY 1"
             );
             let rows = query_result(store, &query).await;
             for (case, (name, observers, times)) in (1..).zip(cases) {
@@ -173,7 +175,8 @@ async fn observers_with_the_same_requests_count_as_one() {
     let mut wrong = vec![];
     for filter in ["1 = 1", "pid_0 >= 0"] {
         let query = format!(
-            "SELECT auto_service_id_1, Sum(request) FROM application_map.1s WHERE time >= {} AND {filter} GROUP BY 1",
+            "SELECT auto_service_id_1, Sum(request) FROM application_map.1s WHERE time >= {} AND {filter} \
+             GROUP BY 1",
             START + 120
         );
         for row in store.rows(&planned(&store, &query, START + 185).await).await.unwrap() {

@@ -22,8 +22,8 @@ type CapturePoint = (u32, bool);
 /// Tracks the capture point at which each connection's packets count.
 #[derive(Debug, Default)]
 pub(in crate::aggregate) struct Interfaces {
-    /// By connection, tunnel fingerprint (0 outside of tunnels) and initial sequence number. That is 0 for the
-    /// first connection with its endpoints, because a capture point may have missed the SYN.
+    /// By connection, tunnel fingerprint (0 outside of tunnels) and initial sequence number. That is 0 for
+    /// the first connection with its endpoints, because a capture point may have missed the SYN.
     first: FxHashMap<(Connection, u32, u32), Counted>,
     purged: u64,
 }

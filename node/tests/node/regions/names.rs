@@ -1,32 +1,29 @@
 //! Names that resources of several regions share.
 
 use metaflow_testkit::{eventually, free_port};
-use metaflow_wire::{Hello, PROTOCOL_VERSION};
-use serde_json::json;
 
 use super::Files;
-use crate::test_node::handshake;
+use crate::services::{Agent, inventory};
 
 #[tokio::test]
 async fn hosts_with_one_name_in_different_regions_are_told_apart() {
     let files = Files::new().await;
     let [eu, us] = files.stores([free_port(), free_port()], [None; 2]).await;
     let nodes = files.nodes([("eu", &eu.settings), ("us", &us.settings)]).await;
+    let mut agents = vec![];
     for (node, machine_id) in nodes.iter().zip(["berlin", "boston"]) {
-        let hello = Hello {
-            protocol_version: PROTOCOL_VERSION,
-            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
-            machine_id: machine_id.to_owned(),
-            hostname: "web-1".to_owned(),
-            ..Hello::default()
-        };
-        handshake(&mut node.agent().await, hello).await.unwrap();
+        agents.push(Agent::on_machine(node, machine_id, "web-1", "", inventory()).await);
     }
+    let sql = "SELECT host_1 FROM l7_flow_log WHERE host_1 = 'web-1' GROUP BY 1 ORDER BY 1";
     for node in &nodes {
         eventually("two names", async || {
-            let rows = node.sql("", "SHOW TAG host VALUES FROM l7_flow_log").await.rows();
-            let names = Vec::from_iter(rows.iter().map(|row| row[1].as_str().unwrap().split('~').next()));
-            if names == [Some("web-1 (berlin"), Some("web-1 (boston")] { Ok(()) } else { Err(json!(rows)) }
+            for agent in &mut agents {
+                agent.observe_request().await;
+            }
+            let rows = node.sql("", sql).await.rows();
+            // Their addresses are equal too, so they are displayed with their agents' identities.
+            let names = Vec::from_iter(rows.iter().filter_map(|row| row[0].as_str()?.split('~').next()));
+            if names == ["web-1 (berlin", "web-1 (boston"] { Ok(()) } else { Err(format!("{rows:?}")) }
         })
         .await;
     }

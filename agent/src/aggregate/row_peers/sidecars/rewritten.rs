@@ -1,7 +1,7 @@
 //! Matches the requests that a sidecar forwards without keeping their endpoint, domain or span ID.
 //!
 //! Such a request resembles none that the application sent. It stands for one of the application's requests
-//! that has no other match, has the same method and status, and lasted from before its start to after its end.
+//! that has no other match, has the same method and status, and encloses it in time.
 
 use std::{collections::BTreeMap, hash::BuildHasher as _};
 
