@@ -102,7 +102,7 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     check_histograms(&other).await;
     let sql = "SELECT app_service, attribute.host.name, severity, trace_id, attribute_type FROM logs \
                WHERE body = '{\"oom\":1}'";
-    let types = r#"{"":"map 1:double","free":"int"}"#;
+    let types = r#"{"":"map 1:double","free":"int","process.pid":"int"}"#;
     other.expect_rows(sql, json!([["redis-server", host, 17, TRACE_ID, types]])).await;
     let sql = format!(
         "SELECT app_service, span_id, span_name, duration, status_message, events \

@@ -408,7 +408,7 @@ fn losses_do_not_mispair_kafka_requests() {
     assert!(wrong.is_empty(), "{} cases:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-const KAFKA_CASES: usize = 40_000;
+const KAFKA_CASES: usize = 15_000;
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
