@@ -160,7 +160,7 @@ pub const HUGE: usize = 65_536;
 /// Maximum number of bytes copied per system call, in 32 records: almost 256 KiB.
 pub const CALL_MAX: u32 = 32 * (PART as u32 - 1);
 
-/// Maximum number of bytes copied from a long transfer whose source is in the `BRIEF` map. Transfers up to
+/// Number of leading bytes copied from a long transfer whose source is in the `BRIEF` map. Transfers up to
 /// this length are always copied in full.
 pub const BRIEF_MAX: u32 = 2_047;
 

@@ -471,7 +471,8 @@ pub(crate) fn ends(socket: u64, kind: u8, length: u32, source: u64) -> [u32; 2] 
     }
     // SAFETY: only the presence of the entry is checked.
     if unsafe { BRIEF.get(&source) }.is_some() {
-        return [payload_max.min(BRIEF_MAX), 0];
+        // The tail shows whether a chunked body has ended or broken off.
+        return [payload_max.min(BRIEF_MAX), TAIL.min(length - BRIEF_MAX)];
     }
     if record::is_filling() {
         count(counter::SHORTENED, 1);
