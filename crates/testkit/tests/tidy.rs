@@ -151,6 +151,7 @@ const OPENS_OWN_FILES: &[&str] = &[
     "agent/src/host/inventory/identity.rs",
     "agent/src/host/inventory/netlink/ipvs.rs",
     "agent/src/ebpf/loader/uprobes/uprobe_multi.rs",
+    "agent/src/intake/logs/saved.rs",
     "agent/src/runtime/capabilities.rs",
     "agent/src/runtime/saved_clock.rs",
     "agent/src/runtime/status.rs",
