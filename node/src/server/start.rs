@@ -12,7 +12,7 @@ use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::metadata::records::Records;
 use metaflow_actors::querier;
 use metaflow_actors::runtime::memory::Memory;
-use metaflow_actors::store::{self, Credentials, Servers, Store};
+use metaflow_actors::store::{self, Credentials, DeletionJournal, Servers, Store};
 use metaflow_engine::supervisor;
 use tokio::{net::TcpListener, task::JoinHandle};
 
@@ -31,7 +31,6 @@ use crate::cluster::membership::{Load, Membership};
 use crate::cluster::peers::Peers;
 use crate::cluster::{drain, placement, removals};
 use crate::config::{self, Config};
-use crate::monitoring::events::Events;
 
 /// Time for agents to read their final acknowledgments.
 const STREAM_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,7 +103,7 @@ pub(super) async fn start(
     let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
     pipeline.dictionary.records().set_cluster(Arc::new(peers.clone()));
-    let fleet = build_fleet(own, &pipeline, &peers, &wiring.events);
+    let fleet = build_fleet(own, &pipeline, &peers, wiring);
     later_fleet.get_or_init(|| fleet.clone());
     let replication = tokio::spawn(peers.clone().replicate(pipeline.dictionary.clone()));
     let rollouts = tokio::spawn(fleet.clone().watch_rollouts());
@@ -187,7 +186,7 @@ fn build_receivers(
     Arc::new(Receivers::new(config, secret, pipeline, wiring.http.metrics.receivers().clone()))
 }
 
-fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events) -> Fleet {
+fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, wiring: &Wiring) -> Fleet {
     Fleet {
         own,
         registry: pipeline.registry.clone(),
@@ -195,7 +194,8 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events)
         dictionary: pipeline.dictionary.clone(),
         tap: Arc::clone(&pipeline.tap),
         peers: peers.clone(),
-        events: events.clone(),
+        events: wiring.events.clone(),
+        refused: wiring.http.metrics.refused_agents().clone(),
     }
 }
 
@@ -305,7 +305,8 @@ async fn prepare_store(
         None
     };
     log_broken_parts(store).await;
-    Ok(task.into_iter().chain([tokio::spawn(checkpoints)]).collect())
+    let deletions = DeletionJournal::new(store.clone(), dir.store_deletions()).start().await;
+    Ok(task.into_iter().chain([tokio::spawn(checkpoints), tokio::spawn(deletions)]).collect())
 }
 
 impl StartedNode {

@@ -372,6 +372,44 @@ fn check_segmentation(connection: &Connection, cuts: &[usize]) -> Result<(), Tes
     Ok(())
 }
 
+fn check_pairs(connection: &Connection, lossy: &Cutter<'_>) -> Result<(), TestCaseError> {
+    let pairs = |cutter: &Cutter<'_>| {
+        let (sessions, _) = parse(connection.transport, connection.port, &connection.turns, cutter);
+        let paired = sessions.into_iter().filter(|session| session.l7_type == L7Type::Session);
+        // The start of a response may be lost, so it is identified by its turn.
+        let turn = |session: &RequestRecord| session.response_duration.or(session.waiting_duration);
+        paired.map(|session| (session.req_tcp_seq, turn(&session))).collect::<Vec<_>>()
+    };
+    let all = pairs(&WHOLE);
+    for pair in pairs(lossy) {
+        // A Thrift message whose frame length was lost is still a message.
+        let framed = (pair.0.wrapping_sub(4), pair.1);
+        prop_assert!(all.contains(&pair) || all.contains(&framed), "{pair:?} is not in {all:?}");
+    }
+    Ok(())
+}
+
+/// Its small correlation IDs are common within messages, so a mistake needs many more cases to show.
+#[test]
+fn losses_do_not_mispair_kafka_requests() {
+    let mut all = connections("testdata/peers/kafka.pcap");
+    for Connection { turns, .. } in &mut all {
+        turns.truncate(turns.iter().take_while(|turn| turn.bytes.len() < 1_000).count());
+    }
+    let (mut random, mut wrong) = (fastrand::Rng::with_seed(1), vec![]);
+    for case in 0..KAFKA_CASES {
+        let (connection, size_max) = (&all[case % all.len()], [40, 40, 400][case % 3]);
+        let cuts = Vec::from_iter((0..random.usize(1..40)).map(|_| random.usize(1..size_max)));
+        let (snap, lost_every) = (random.usize(20..400), random.usize(0..20));
+        if let Err(error) = check_pairs(connection, &Cutter { cuts: &cuts, snap, lost_every }) {
+            wrong.push(format!("{} {cuts:?} {snap} {lost_every}: {error}", case % all.len()));
+        }
+    }
+    assert!(wrong.is_empty(), "{} cases:\n{}", wrong.len(), wrong.join("\n"));
+}
+
+const KAFKA_CASES: usize = 15_000;
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -427,19 +465,7 @@ proptest! {
         connection in stream(&PEERS),
         (cuts, snap, lost_every) in lossy_capture(),
     ) {
-        let pairs = |cutter: &Cutter<'_>| {
-            let (sessions, _) = parse(connection.transport, connection.port, &connection.turns, cutter);
-            let paired = sessions.into_iter().filter(|session| session.l7_type == L7Type::Session);
-            // The start of a response may be lost, so it is identified by its turn.
-            let turn = |session: &RequestRecord| session.response_duration.or(session.waiting_duration);
-            paired.map(|session| (session.req_tcp_seq, turn(&session))).collect::<Vec<_>>()
-        };
-        let all = pairs(&WHOLE);
-        for pair in pairs(&Cutter { cuts: &cuts, snap, lost_every }) {
-            // A Thrift message whose frame length was lost is still a message.
-            let framed = (pair.0.wrapping_sub(4), pair.1);
-            prop_assert!(all.contains(&pair) || all.contains(&framed), "{pair:?} is not in {all:?}");
-        }
+        check_pairs(&connection, &Cutter { cuts: &cuts, snap, lost_every })?;
     }
 
     #[test]
