@@ -81,7 +81,7 @@ impl<'a> Comparer<'a> {
         let mut departures = vec![];
         let mut undecided = Vec::from_iter(matches.links());
         for links in differences.chunks(ROWS_PER_YIELD) {
-            for link in links.iter().filter(|it| !it.agrees) {
+            for link in links {
                 match link.only_side.filter(|_| !matches.has_server(link.server)) {
                     Some(side) => chooser.choose_only_side(link, side, &mut departures),
                     None => undecided.push(*link),

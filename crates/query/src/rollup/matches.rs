@@ -245,8 +245,6 @@ impl Matches {
             server_key,
             only_side: None,
             minutes: 0,
-            agrees: false,
-            is_two_sided: false,
         })
     }
 

@@ -30,7 +30,7 @@ const IN_FLIGHT_SECONDS: f64 = 0.3;
 /// The usual length of a range. A shorter one allows no greater share of its requests.
 const USUAL_RANGE_SECONDS: usize = 300;
 
-/// A link whose sides have not observed about the same, or another link of its server.
+/// A link whose sides have not observed about the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Difference {
     pub server: u64,
@@ -42,10 +42,6 @@ pub struct Difference {
     pub minutes: u64,
     /// The stored column that `server` is derived from.
     pub server_key: u64,
-    /// Set for the other links, which need no comparison.
-    pub agrees: bool,
-    /// Whether both its client and its server have rows.
-    pub is_two_sided: bool,
 }
 
 /// What one agent observed of one side of a link in one bucket.
@@ -94,7 +90,7 @@ struct Measures {
 
 impl Difference {
     /// The length of a row of [`differences`].
-    pub const BYTES: usize = 31;
+    pub const BYTES: usize = 29;
 
     /// Decodes a row of [`differences`].
     pub fn decode(row: &[u8; Self::BYTES]) -> Self {
@@ -104,8 +100,6 @@ impl Difference {
             minutes: little_endian(&row[12..20]),
             server_key: little_endian(&row[20..28]),
             only_side: Side::from_number(row[28]),
-            agrees: row[29] != 0,
-            is_two_sided: row[30] != 0,
         }
     }
 }
@@ -234,23 +228,22 @@ pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSe
          sumResample(1, 4, 1)(if(is_early, failed, total + bitShiftLeft(hash, 32)), side) AS totals \
          SELECT server, client, groupBitOr(active) AS minutes, is_abandoned OR NOT ({agree}) AS differs, \
          if(min(side) = max(side) AND NOT is_abandoned, min(side), 0) AS only_side, \
-         max(is_indirect) AS has_indirect, any(point_key) AS key, \
-         max(side = 1) AND max(side = 2) AS is_two_sided FROM ({by_point}) GROUP BY server, client",
+         max(is_indirect) AS has_indirect, any(point_key) AS key FROM ({by_point}) GROUP BY server, client",
         side_unless("is_indirect"),
     );
     // A hop inside a pod is compared with all links of its server. A forwarded link always differs.
     let by_server = format!(
-        "SELECT server, groupArray((client, minutes, key, differs, is_two_sided)) AS links, \
+        "SELECT server, groupArray((client, minutes, key, differs)) AS links, \
          max(has_indirect) AS compares_all, groupUniqArrayIf(only_side, differs) AS sides, \
          if(length(sides) = 1 AND NOT compares_all, sides[1], 0) AS common_side FROM ({by_link} \
-         UNION ALL SELECT DISTINCT {}, relay_client_key, 0, 1, 0, 0, relay_server_key, 0 FROM {} \
+         UNION ALL SELECT DISTINCT {}, relay_client_key, 0, 1, 0, 0, relay_server_key FROM {} \
          WHERE {rows} AND relay_server_key != 0) GROUP BY server HAVING compares_all OR max(differs)",
         links.server("relay_"),
         name(table),
     );
     format!(
-        "SELECT server, link.1, link.2, link.3, toUInt8(common_side), toUInt8(NOT (compares_all OR link.4)), \
-         toUInt8(link.5) FROM ({by_server}) ARRAY JOIN links AS link ORDER BY server"
+        "SELECT server, link.1, link.2, link.3, toUInt8(common_side) FROM ({by_server}) \
+         ARRAY JOIN links AS link WHERE compares_all OR link.4 ORDER BY server"
     )
 }
 

@@ -80,9 +80,8 @@ fn the_minutes_of_a_link_with_one_side_give_the_same_departures_as_its_observati
         let observations = Vec::from_iter(seconds.chain([59, 361]).map(|at| request(side, at, at)));
         let (mut expected, mut found) = (vec![], vec![]);
         chooser.choose(&observations, &mut expected);
-        let (only_side, agrees, is_two_sided) = (Some(side), false, false);
-        let link =
-            Difference { server: 7, client: 5, only_side, minutes, server_key: 7, agrees, is_two_sided };
+        let only_side = Some(side);
+        let link = Difference { server: 7, client: 5, only_side, minutes, server_key: 7 };
         chooser.choose_only_side(&link, side, &mut found);
         found.sort_by_key(|it| it.preferred);
         assert_eq!(found, expected, "{link:?}");
