@@ -3,7 +3,8 @@
 //! A query names one server of each shard that is believed reachable, and fails if any of them does not
 //! respond; it is then repeated with another server, or without that shard. So the shards that a result lacks
 //! are always known, whatever the probes say. ClickHouse never chooses between servers, because it cannot
-//! determine which of them are complete.
+//! determine which of them are complete. During an upgrade, a query is likewise repeated without the shards
+//! whose tables lack something that it reads.
 
 use std::{
     collections::BTreeSet,
@@ -17,14 +18,19 @@ use futures::{
     stream::{self, BoxStream},
 };
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed_by_table};
-use metaflow_schema::ddl::{RESOURCES, SHARED_NAMES};
+use metaflow_schema::ddl::{self, RESOURCES, SHARED_NAMES};
 use metaflow_schema::tables::{
     rollup::MANIFEST,
     summaries::{DAYS, SUMMARIES},
 };
+use metaflow_schema::{TABLES, Table};
 use tokio::time::{Instant, timeout};
 
-use super::{Error, INTERNAL_RESPONSE_BYTES_MAX, Store, client, probes::PROBE_TIMEOUT_MAX, topology::Route};
+use super::{
+    Error, INTERNAL_RESPONSE_BYTES_MAX, Store, client,
+    probes::{PROBE_TIMEOUT, PROBE_TIMEOUT_MAX},
+    topology::Route,
+};
 
 pub use super::topology::{
     Checkpoint, Condition, Debt, LostRange, Member, Origin, RepairProgress, Role, ServerStatus, State,
@@ -159,10 +165,15 @@ impl Store {
         missing: &MissingShards,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         let mut updates = self.shared.topology.subscribe();
-        let plan = |topology: &Topology| topology.route(&shards(topology), self.pinned.as_ref());
+        let mut outdated: Vec<Shard> = vec![];
         self.wait_for_probes().await;
         let (mut detours, mut has_retried) = (self.topology().servers.len(), false);
         loop {
+            let plan = |topology: &Topology| {
+                let mut shards = shards(topology);
+                shards.retain(|shard| !outdated.contains(shard));
+                topology.route(&shards, self.pinned.as_ref())
+            };
             let topology = self.topology();
             let route = plan(&topology);
             if let Some(url) = route.servers.iter().find(|url| topology.has_deleted_rows(url)) {
@@ -191,17 +202,20 @@ impl Store {
             };
             match first {
                 Some(Ok(first)) => {
-                    missing.extend(route.missing.iter().cloned());
+                    missing
+                        .extend(route.missing.iter().cloned().chain(outdated.iter().map(Shard::to_string)));
                     return Ok(stream::iter(first.map(Ok)).chain(body).boxed());
                 }
                 Some(Err(error)) => {
                     self.probe_route(&route).await;
                     if !has_detour(&self.topology()) {
+                        let more = self.outdated_shards(&route, &error).await;
                         // The link may have recovered already.
-                        if has_retried || !is_connection_failure(&error) {
+                        if more.is_empty() && (has_retried || !is_connection_failure(&error)) {
                             return Err(error);
                         }
-                        has_retried = true;
+                        has_retried |= more.is_empty();
+                        outdated.extend(more);
                         continue;
                     }
                 }
@@ -209,6 +223,33 @@ impl Store {
             }
             detours -= 1;
         }
+    }
+
+    /// The other shards on a failed statement's route that no node of this release has migrated yet.
+    async fn outdated_shards(&self, route: &Route, error: &Error) -> Vec<Shard> {
+        // THERE_IS_NO_COLUMN, NOT_FOUND_COLUMN_IN_BLOCK, NO_SUCH_COLUMN_IN_TABLE, UNKNOWN_IDENTIFIER,
+        // UNKNOWN_TABLE, ALL_CONNECTION_TRIES_FAILED, NO_REMOTE_SHARD_AVAILABLE.
+        let (Error::Refused { code, .. } | Error::Transient { code, .. }) = error else { return vec![] };
+        if !matches!(code, 8 | 10 | 16 | 47 | 60 | 279 | 519) {
+            return vec![];
+        }
+        let topology = self.topology();
+        let databases = ddl::databases().join("', '");
+        let sql =
+            format!("SELECT database, table, name FROM system.columns WHERE database IN ('{databases}')");
+        let (topology, sql) = (&topology, &sql);
+        let checks = route.servers.iter().map(|url| async move {
+            let shard =
+                Some(&topology.servers.get(url)?.member.shard).filter(|shard| **shard != topology.own)?;
+            let rows = timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await.ok()?.ok()?;
+            let stored = BTreeSet::from_iter(rows.iter().map(|cells| cells.join(".")));
+            let is_current = |table: &&Table| {
+                let has = |name: &str| stored.contains(&[table.database, table.name, name].join("."));
+                table.columns().iter().all(|column| has(&column.name))
+            };
+            (!TABLES.iter().all(is_current)).then(|| shard.clone())
+        });
+        join_all(checks).await.into_iter().flatten().collect()
     }
 
     /// Finds out which of a failed statement's servers is at fault.

@@ -170,6 +170,18 @@ async fn open_minutes_continue_sides_that_are_in_different_shards() {
             node.expect_rows(&sql, json!([[1, 6], [2, 3], [3, 1]])).await;
         }
     }
+    // During an upgrade, the first shard may still lack a column or a table.
+    for (change, sql) in [
+        (
+            "ALTER TABLE flow_log.l7_flow_log DROP COLUMN request_id",
+            "SELECT UniqExact(request_id) FROM l7_flow_log",
+        ),
+        ("DROP TABLE rollup.open_minutes", "SELECT count() FROM requests WHERE time > now() - 60"),
+    ] {
+        assert_eq!(region.execute(0, change).await, "");
+        let response = region.nodes[1].sql("", sql).await;
+        assert_eq!(response.body["partial"]["missing_regions"], json!(["eu"]), "{response:?}");
+    }
 }
 
 #[tokio::test]
