@@ -101,6 +101,8 @@ fn describe_missing(topology: &Topology, shard @ Shard { region, number }: &Shar
         .any(|it| it.shard == *shard && matches!(it.condition, Condition::Behind(_) | Condition::Empty))
     {
         format!("{name} has no complete server that responds")
+    } else if servers.iter().any(|it| it.shard == *shard && matches!(it.condition, Condition::Complete)) {
+        format!("{name} is unreachable, or has not been upgraded yet")
     } else {
         format!("{name} is unreachable")
     }

@@ -206,7 +206,7 @@ impl Branch<'_> {
         let Sources { table, ref range, across_shards, findings, spans_from, .. } = *self.sources;
         let join = match self.preferred {
             Side::Client => Join::Edges { from: spans_from.into(), settled_until: range.end.into() },
-            Side::Server | Side::Between => Join::None,
+            _ => Join::None,
         };
         let SpanPlan { spans, joined, stand_ins } = findings.plan(table, &seconds(range), join);
         let counts = Counting {
