@@ -25,7 +25,9 @@
       : view.get("line") || (moment && `${moment}-0-0-0`),
   );
 
-  const wanted = $derived(isLive ? { ...listing, time: { last: 0 }, order: undefined, start: undefined } : listing);
+  const wanted = $derived(
+    isLive ? { ...listing, time: { last: 0 }, order: undefined, start: undefined } : listing,
+  );
   const wantedKey = $derived(JSON.stringify([wanted, line]));
 
   let tail: { key: string; page: TailPage } | undefined;

@@ -26,7 +26,8 @@ const TIMEOUT_MS = 70_000;
 /** The node ends queries after its `query.timeout`, which may be an hour. */
 const QUERY_TIMEOUT_MS = 3_600_000 + TIMEOUT_MS;
 /** All paths outside `/v1` are those of query languages. */
-const QUERY_PATH = /^\/(?!v1\/)|^\/v1\/(query|stats|profile|top|tail|diagnosis|changes|objectives|log-patterns)\b/;
+const QUERY_PATH =
+  /^\/(?!v1\/)|^\/v1\/(query|stats|profile|top|tail|diagnosis|changes|objectives|log-patterns)\b/;
 
 /** Runs an SQL query (see docs/sql.md). Time literals are interpreted in the browser's time zone. */
 export async function query(sql: string, signal?: AbortSignal): Promise<QueryResult> {
