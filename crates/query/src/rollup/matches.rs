@@ -53,8 +53,6 @@ struct Source {
     identity: &'static str,
     /// Must be equal too, but is costly to read.
     detail: &'static str,
-    /// How many matches rule out a coincidence.
-    matches_min: u8,
 }
 
 /// One agent's rows of one side of a link.
@@ -80,27 +78,19 @@ pub struct Matches {
 }
 
 impl Source {
+    /// Datagrams match only on one link, because a resolver may send the same query to several servers.
     fn requests() -> Self {
         Self {
             log: &L7_FLOW_LOG,
             metrics: &APPLICATION_MAP_1M,
             condition: format!(
-                "protocol = 6 AND req_tcp_seq != 0 AND resp_tcp_seq != 0 AND sidecar_hop = {}",
+                "if(protocol = 6, req_tcp_seq != 0 AND resp_tcp_seq != 0 AND sidecar_hop = {}, \
+                 protocol = 17 AND request_id != 0)",
                 SidecarHop::None as u8
             ),
-            identity: "cityHash64(req_tcp_seq, resp_tcp_seq)",
+            identity: "if(protocol = 6, cityHash64(req_tcp_seq, resp_tcp_seq), \
+                       cityHash64(server_key, client_key, client_port, request_id, toUnixTimestamp(time)))",
             detail: "cityHash64(request_resource)",
-            matches_min: 1,
-        }
-    }
-
-    /// They match only on one link, because a resolver may send the same query to several servers.
-    fn datagrams() -> Self {
-        Self {
-            condition: "protocol = 17 AND request_id != 0".to_owned(),
-            identity: "cityHash64(server_key, client_key, client_port, request_id, toUnixTimestamp(time))",
-            matches_min: 2,
-            ..Self::requests()
         }
     }
 
@@ -111,7 +101,6 @@ impl Source {
             condition: "l7_request = 0 AND syn_seq != 0 AND synack_seq != 0".to_owned(),
             identity: "cityHash64(syn_seq, synack_seq)",
             detail: "protocol",
-            matches_min: 1,
         }
     }
 
@@ -139,9 +128,10 @@ impl Source {
     }
 
     /// A query for the pairs of observers with a common sample, except for the two sides of one link. Where a
-    /// host reports its NAT, the rows themselves tie the links together.
+    /// host reports its NAT, the rows themselves tie the links together. One common datagram could be a
+    /// coincidence.
     fn pairs(&self, range: &Range<u32>) -> String {
-        let Self { metrics, identity, detail, matches_min, .. } = self;
+        let Self { metrics, identity, detail, .. } = self;
         let (link, side) = (link(), side());
         let irregular = format!(
             "SELECT {link} AS link FROM {} WHERE {} AND {} GROUP BY link \
@@ -150,13 +140,15 @@ impl Source {
             within(range),
             Links(metrics).is_observation(),
         );
+        // Without an irregular link, the scalar keeps ClickHouse from reading the log.
+        let is_needed = format!("(SELECT count() > 0 FROM ({irregular}))");
         format!(
-            "SELECT one, other FROM (SELECT \
+            "SELECT one, other FROM (SELECT max(protocol = 6) AS is_tcp, \
              groupUniqArray({OBSERVERS_MAX})(({}, client_key, {side}, agent_id, server_key)) AS observers \
-             {} AND {} GROUP BY {identity}, {detail} HAVING max(relay_server_key) = 0) \
+             {} AND {is_needed} AND {} GROUP BY {identity}, {detail} HAVING max(relay_server_key) = 0) \
              ARRAY JOIN observers AS one ARRAY JOIN observers AS other \
              WHERE one < other AND (one.1 != other.1 OR one.2 != other.2 OR one.3 = other.3) \
-             GROUP BY one, other HAVING count() >= {matches_min}",
+             GROUP BY one, other HAVING max(is_tcp) OR count() > 1",
             server(),
             self.rows(range),
             self.is_sample(range, &irregular),
@@ -193,7 +185,7 @@ impl Matches {
 
     /// A statement for the matches in whole minutes.
     pub fn select(range: &Range<u32>) -> String {
-        let sources = [Source::requests(), Source::datagrams(), Source::unparsed_connections()];
+        let sources = [Source::requests(), Source::unparsed_connections()];
         sources.map(|source| source.pairs(range)).join(" UNION ALL ")
     }
 
