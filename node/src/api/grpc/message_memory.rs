@@ -43,7 +43,7 @@ const SLOW_SENDER_GRACE: Duration = Duration::from_secs(3);
 const CONTROL_BYTES_FREE: usize = 4 << 10;
 /// Worst-case memory per wire byte: an empty inventory process is two bytes on the wire, but far more in a
 /// growing list.
-const MEMORY_PER_CONTROL_BYTE: usize = 160;
+const MEMORY_PER_CONTROL_BYTE: usize = 200;
 /// Budget for all larger control messages, such as the inventory of one large host or many small ones.
 const CONTROL_BUDGET: usize = 64 << 20;
 /// The path of the ingest stream.
