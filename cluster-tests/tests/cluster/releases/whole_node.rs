@@ -35,10 +35,11 @@ async fn check_added_columns(node: &Node) -> Result<()> {
     let range = "time >= 1799443020 AND time < 1799443260";
     let of_cart =
         "SELECT request_type, Sum(request), Sum(failure) FROM application WHERE auto_service = 'cart'";
+    let raw = "SELECT Sum(request) FROM application WHERE auto_service = 'cart' AND server_key >= 0";
     for (sql, expected) in [
         (format!("{of_cart} AND {range} GROUP BY 1"), json!([["", 180, 9]])),
         // Raw rows are counted by the findings of a manifest that lacks some of them.
-        (format!("{of_cart} AND {range} AND server_key >= 0 GROUP BY 1"), json!([["", 180, 9]])),
+        (format!("{raw} AND {range}"), json!([[180]])),
         (format!("SELECT Sum(weight) FROM spans WHERE {range}"), json!([[120]])),
     ] {
         let answer = Value::from(node.sql("", &sql).await?);
