@@ -161,6 +161,8 @@ impl Pipeline {
         config: querier::Config,
     ) -> anyhow::Result<Querier<Store>> {
         let (demand, flush_names) = (self.demand.clone(), Arc::clone(&self.flush_names));
+        // The first query must already know what was dropped.
+        Box::pin(store.refresh_view()).await;
         let querier = Querier::start_with_demand(&self.supervisor, store, config, demand, flush_names);
         querier.await.context("failed to start the querier")
     }

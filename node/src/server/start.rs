@@ -126,8 +126,6 @@ pub(super) async fn start(
     let querier = pipeline.start_querier(store.clone(), querier_config(config)).await?;
     let reconciler = Reconciler::new(known, &store, &fleet, &agents.receivers.intake);
     let reconciling = reconciler.start(config, pipeline.has_lost_wal, &wiring.http.cluster.membership).await;
-    // The first query must already know what was dropped.
-    Box::pin(store.refresh_view()).await;
     wiring.connect(&pipeline, &agents, &fleet, querier, store.clone(), memory.total);
     let (alerts, rollups) = (wiring.run_alerts(&fleet), run_rollups(&pipeline, own, peers.clone()));
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
