@@ -46,9 +46,10 @@ async fn short_and_failed_connections_and_datagrams_have_their_process_as_root()
         ensure!(Command::new("/usr/bin/python3").arg(program).args(&ports).status()?.success());
     }
     for (port, metric) in ports.iter().zip(["packet_tx", "packet_tx", "new_flow"]) {
+        // What a flow reports after its process has exited is the host's.
         let sql = format!(
             "SELECT auto_service_0, Sum({metric}) FROM network_map.1s WHERE server_port = {port} \
-             GROUP BY auto_service_0 ORDER BY auto_service_0"
+             GROUP BY auto_service_0 HAVING Sum({metric}) > 0 ORDER BY auto_service_0"
         );
         wait_for("the flows", Duration::from_secs(60), async || {
             let rows = node.sql("flow_metrics", &sql).await?;

@@ -22,6 +22,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     `exception_type` String COMMENT 'type of the exception' CODEC(ZSTD(1)),
     `exception_message` String COMMENT 'start of the first line of the exception\'s message' CODEC(ZSTD(1)),
     `push_key` UInt64 COMMENT 'hash of what a sender pushed, plus the row\'s position in it; a retry has the same, other rows have 0' CODEC(ZSTD(1)),
+    `insert_id` UInt64 COMMENT 'identifies the insert that stored the row, and grows with its time; 0 if unknown' CODEC(ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(ZSTD(1)),
@@ -54,7 +55,6 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(ZSTD(1)),
     `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
-    INDEX by_arrival `observed_time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
     INDEX by_service `auto_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_reported_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
@@ -63,6 +63,8 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_ngram lower(`body`) TYPE ngrambf_v1(4, 8192, 2, 0) GRANULARITY 1,
     INDEX by_exception `exception_group` TYPE minmax GRANULARITY 1,
+    INDEX by_insert_coarse `insert_id` TYPE minmax GRANULARITY 4096,
+    INDEX by_insert `insert_id` TYPE minmax GRANULARITY 1,
     PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level, count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level),
     PROJECTION stream_counts (SELECT toStartOfHour(time), tenant, mapConcat(labels), count() GROUP BY toStartOfHour(time), tenant, mapConcat(labels))
 )

@@ -57,6 +57,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`spans`
     `exception_type` String COMMENT 'type of the exception' CODEC(ZSTD(1)),
     `exception_message` String COMMENT 'start of the first line of the exception\'s message' CODEC(ZSTD(1)),
     `push_key` UInt64 COMMENT 'hash of what a sender pushed, plus the row\'s position in it; a retry has the same, other rows have 0' CODEC(ZSTD(1)),
+    `insert_id` UInt64 COMMENT 'identifies the insert that stored the row, and grows with its time; 0 if unknown' CODEC(ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(ZSTD(1)),
@@ -94,6 +95,8 @@ CREATE TABLE IF NOT EXISTS telemetry.`spans`
     INDEX by_resources (pod_id, host_id, pod_ns_id) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_exception `exception_group` TYPE minmax GRANULARITY 1,
+    INDEX by_insert_coarse `insert_id` TYPE minmax GRANULARITY 4096,
+    INDEX by_insert `insert_id` TYPE minmax GRANULARITY 1,
     PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, span_kind, status_code, response_status, roundDown(intDiv(duration_ns + 999, 1000), [0, 1, 10, 18, 32, 56, 100, 178, 316, 562, 1000, 1778, 3162, 5623, 10000, 17783, 31623, 56234, 100000, 177828, 316228, 562341, 1000000, 1778279, 3162278, 5623413, 10000000, 17782794, 31622777, 56234133, 100000000, 177827941]), count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, span_kind, status_code, response_status, roundDown(intDiv(duration_ns + 999, 1000), [0, 1, 10, 18, 32, 56, 100, 178, 316, 562, 1000, 1778, 3162, 5623, 10000, 17783, 31623, 56234, 100000, 177828, 316228, 562341, 1000000, 1778279, 3162278, 5623413, 10000000, 17782794, 31622777, 56234133, 100000000, 177827941]))
 )
 ENGINE = MergeTree

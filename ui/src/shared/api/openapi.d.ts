@@ -1001,6 +1001,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/tail": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The log records or spans that have been stored since the previous call. */
+        post: operations["tail"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/tokens": {
         parameters: {
             query?: never;
@@ -4084,6 +4101,30 @@ export interface components {
         };
         /** @enum {string} */
         TagKind: "ip" | "internet" | "region" | "az" | "host" | "chost" | "vpc" | "subnet" | "pod_cluster" | "pod_node" | "pod_ns" | "pod_group" | "pod" | "pod_service" | "process" | "container" | "unit" | "agent" | "service" | "pod_ingress" | "lb" | "natgw" | "app_service" | "hypervisor" | "app_instance" | "request_type" | "request_domain" | "endpoint" | "version" | "user_agent" | "response_exception" | "interface";
+        TailRequest: {
+            /** @description That of the previous response, from any node. Without it, the query reads all rows stored so far. */
+            cursor?: string | null;
+            /** @description A `SELECT` from that table, without aggregates. A condition on `time` would hide late rows. */
+            sql: string;
+            table: components["schemas"]["TailTable"];
+            /** @description IANA time zone for dates in the query. Default: UTC. */
+            timezone?: string | null;
+        };
+        TailResponse: {
+            /** @description Empty if nothing has been stored since the cursor. */
+            columns: string[];
+            cursor: string;
+            partial?: components["schemas"]["Partial"] | null;
+            /**
+             * Format: int64
+             * @description How many more of those rows match than the query's `LIMIT` allows. 0 without a cursor.
+             */
+            skipped: number;
+            /** @description The query's result for the rows that have been stored since the cursor. */
+            values: unknown[][];
+        };
+        /** @enum {string} */
+        TailTable: "logs" | "spans";
         /** @description A part of the time that a request takes longer than in the baseline. */
         TimeShare: {
             /**
@@ -6974,6 +7015,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["TagChangeResponse"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    tail: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TailRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TailResponse"];
                 };
             };
             /** @description Failure */
