@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_schema::catalog::{self, LogicalTable, TagValue};
+use metaflow_schema::catalog::{self, LogicalTable, Tag, TagValue};
+use metaflow_schema::tables::telemetry::INSERT_ID;
 use serde_json::{Value, json};
 
 use crate::{
@@ -83,10 +84,15 @@ pub(super) fn rows(names: &[&str], rows: Vec<Value>) -> Query {
     products(&[names], &json!([[rows]]))
 }
 
+/// The tags of `SELECT *`. Only tails have a use for the ID of an insert.
+pub(super) fn star_tags(family: &'static LogicalTable) -> impl Iterator<Item = &'static Tag> {
+    family.tags.iter().filter(|tag| tag.name != INSERT_ID)
+}
+
 /// The name, type and description of each column. A result may have a narrower type of number.
 fn columns(family: &'static LogicalTable) -> impl Iterator<Item = [&'static str; 3]> {
     let stored = |name: &str| family.tables.first()?.columns().iter().find(|column| column.name == name);
-    let tags = family.tags.iter().map(move |tag| {
+    let tags = star_tags(family).map(move |tag| {
         let kind = match &tag.value {
             TagValue::Number { column } | TagValue::Enum { column, .. } => {
                 stored(column).map_or("Int64", |column| column.cells.clickhouse())

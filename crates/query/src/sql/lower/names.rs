@@ -3,7 +3,6 @@
 use std::cell::{Cell, OnceCell, RefCell};
 
 use metaflow_schema::catalog::LogicalTable;
-use metaflow_schema::tables::telemetry::INSERT_ID;
 use sqlparser::{
     ast::{self, Cte, Ident, SelectItem, SetExpr, With},
     tokenizer::Span,
@@ -118,8 +117,7 @@ impl Input {
     /// The columns that `*` stands for.
     pub(super) fn all(&self) -> Vec<String> {
         let Some(family) = self.family else { return self.columns.borrow().clone() };
-        // Only tails have a use for it.
-        let tags = family.tags.iter().map(|tag| tag.name.clone()).filter(|name| name != INSERT_ID);
+        let tags = crate::sql::system::star_tags(family).map(|tag| tag.name.clone());
         tags.chain(star_metrics(family).map(|metric| metric.name.to_owned())).collect()
     }
 }
