@@ -16,6 +16,7 @@
 mod clock;
 pub mod deletion;
 mod error;
+pub mod filter;
 mod functions;
 pub mod language;
 pub mod names;

@@ -10,12 +10,12 @@ use metaflow_api::{
     query::QueryRequest,
     tail::{TailRequest, TailResponse, TailTable},
 };
+use metaflow_query::filter::{Filter, Scope, quoted};
 use metaflow_schema::enums::LogLevel;
 use metaflow_terminal::escape_line;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::filter::{Filter, Scope, quoted};
 use crate::{
     Client, Failure,
     arguments::TimeRange,
@@ -149,7 +149,7 @@ fn conditions(
         let text = text.replace('\\', "\\\\").replace('%', "\\%").replace('_', "\\_");
         format!("body LIKE {}", quoted(&format!("%{text}%")))
     }));
-    terms.extend(Filter::parse(filter, Scope::Logs)?.sql());
+    terms.extend(Filter::parse(filter, Scope::Logs)?.conditions());
     terms.extend(sql.as_ref().map(|sql| format!("({sql})")));
     Ok(terms)
 }

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
+use metaflow_query::filter::{Filter, Scope};
 
-use super::{
-    filter::{Filter, Scope},
-    query,
-};
+use super::query;
 use crate::{
     Client, Failure,
     arguments::{TimeRange, View},
@@ -40,7 +38,7 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     let Arguments { filter, range, limit, slowest, view } = arguments;
     let mut terms = vec![range.condition(SINCE_DEFAULT)?];
     let filter = Filter::parse(&filter, Scope::Requests)?;
-    terms.extend(filter.sql());
+    terms.extend(filter.conditions());
     let order = if slowest { "duration" } else { "start_time" };
     let filter_sql = terms.join(" AND ");
     let sql =
@@ -50,7 +48,8 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
 
 /// An empty list must not read as "no errors" when the filter has a typo.
 fn empty_note(filter: &Filter, range: TimeRange) -> String {
-    let hint = match filter.free_text().join(" ") {
+    let free_text = filter.terms.iter().filter(|term| term.is_free_text).map(|term| term.text.as_str());
+    let hint = match Vec::from_iter(free_text).join(" ") {
         words if words.is_empty() => "`metaflow top` lists the services and protocols".to_owned(),
         words => format!("searched as free text, not as tag=value: {words}"),
     };

@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use metaflow_api::endpoints as v1;
-use metaflow_api::live::ObservedRequest;
 use metaflow_api::query::is_service_name;
 use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
+use metaflow_query::filter::{Comparison, Filter, Scope};
+use metaflow_schema::names::plain_names;
 
-use super::filter::{Filter, Scope};
 use crate::{
     Client, Failure,
     arguments::{Output, TimeRange, repeat},
@@ -48,7 +48,10 @@ const CALLERS_NAMED: usize = 3;
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { once, interval, range, filter, output: Output { format } } = arguments;
     let filter = Filter::parse(&filter, Scope::Requests)?;
-    if let Some(term) = filter.unsupported_service_term() {
+    let is_known =
+        |one: &Comparison| matches!(&*one.tag, "auto_service" | "auto_service_1" | "l7_protocol_str");
+    if let Some(term) = filter.terms.iter().find(|term| !term.any.iter().any(is_known)) {
+        let term = &term.text;
         return Err(Failure::Usage(format!("--filter: {term}: top only filters by service and protocol")));
     }
     let is_table = matches!(format, Format::Table | Format::Wide);
@@ -79,10 +82,9 @@ async fn fetch(client: &Client, range: TimeRange, filter: &Filter) -> Result<Top
     let request = TopRequest { seconds: end - start, until: range.until.map(|_| end - 1) };
     let mut top = client.call(&v1::TOP, &request).await?;
     top.services.retain(|ServiceStats { service, protocol, .. }| {
-        filter.matches(&ObservedRequest {
-            to: service.clone(),
-            protocol: protocol.clone(),
-            ..Default::default()
+        filter.matches(|comparison| match comparison.base() {
+            "auto_service" => plain_names(service).any(|name| comparison.accepts(name)),
+            tag => tag == "l7_protocol_str" && comparison.accepts(protocol),
         })
     });
     Ok(top)
