@@ -9,6 +9,7 @@ pub mod admin;
 pub mod agents;
 pub mod alerts;
 pub mod cluster;
+pub mod common;
 pub mod diagnosis;
 pub mod dictionary;
 pub mod documents;
