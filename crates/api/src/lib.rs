@@ -23,7 +23,6 @@ pub mod losses;
 mod names;
 pub mod objectives;
 mod openapi;
-pub mod page;
 pub mod patterns;
 pub mod placement;
 pub mod query;

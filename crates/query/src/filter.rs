@@ -5,6 +5,7 @@
 
 mod condition;
 mod meaning;
+pub mod scan;
 pub mod syntax;
 #[cfg(test)]
 mod tests;

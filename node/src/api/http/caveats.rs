@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use metaflow_actors::store::regions::{MissingShards, Topology};
-use metaflow_api::page::{self, Page};
+use metaflow_api::common;
 use metaflow_api::query::Partial;
 use metaflow_query::rollup::Freshness;
 
@@ -59,13 +59,13 @@ impl Caveats {
         self.store_lag.iter().chain(&self.late).cloned()
     }
 
-    /// A typed result with its own notes and these caveats.
-    pub(super) fn page<T>(self, content: T, notes: impl IntoIterator<Item = String>) -> Page<T> {
+    /// These caveats with a result's own notes.
+    pub(super) fn into_api(self, notes: Vec<String>) -> common::Caveats {
         let all = notes.into_iter().chain(self.delays()).chain(self.warnings.iter().cloned());
         let mut seen = BTreeSet::new();
         let notes = all.filter(|note| seen.insert(note.clone())).collect();
         let Self { partial, counted_until, provisional_since, .. } = self;
-        Page { content, caveats: page::Caveats { notes, partial, counted_until, provisional_since } }
+        common::Caveats { notes, partial, counted_until, provisional_since }
     }
 
     /// For a response without notes, which can only be marked as partial while storage is behind.
