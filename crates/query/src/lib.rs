@@ -108,6 +108,25 @@ pub struct Statement {
     pub dropped: Option<String>,
     /// Set if it lists the latest rows from only a part of its range; see [`Options::look`].
     pub narrowed: Option<Narrowed>,
+    /// That of the table that was planned last, if its range has a start.
+    pub coverage: Option<Coverage>,
+}
+
+/// What the planner has made of a query's range, for a reader that computes the same figures from parts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Coverage {
+    /// The Unix seconds whose rows count: the range after rounding, up to the counted end.
+    pub seconds: std::ops::Range<u32>,
+    /// Rates are per second from here on. It is later than the start if the data is.
+    pub since: u32,
+    /// The width of the buckets after rounding, in seconds.
+    pub step: Option<u32>,
+    /// The interval of the finest rows that the whole range still has.
+    pub resolution: u32,
+    /// Whether the clients' observations are preferred.
+    pub is_client_side: bool,
+    /// Whether a level of the rollups has all tags of the query.
+    pub has_level: bool,
 }
 
 /// A column of a query result.
@@ -166,6 +185,28 @@ impl Limits {
     }
 }
 
+impl Coverage {
+    /// What a rate over the whole range is divided by.
+    pub fn rate_seconds(&self) -> u32 {
+        (self.seconds.end - self.since).max(1)
+    }
+
+    /// The same for the bucket that starts at a Unix second.
+    pub fn bucket_seconds(&self, start: u32) -> u32 {
+        let width = self.step.unwrap_or(1);
+        // In a narrow bucket, the store's first request would be a spike.
+        let first = if width > 60 { self.since } else { self.seconds.start };
+        start.saturating_add(width).min(self.seconds.end).saturating_sub(start.max(first)).max(1)
+    }
+
+    /// The start of each bucket.
+    pub fn buckets(&self) -> impl Iterator<Item = u32> + use<> {
+        let width = self.step.unwrap_or(u32::MAX);
+        let first = if self.seconds.is_empty() { u32::MAX } else { self.seconds.start / width * width };
+        (first..self.seconds.end).step_by(width as usize)
+    }
+}
+
 impl Statement {
     fn new(sql: String, columns: Vec<ResultColumn>, rows: u64) -> Self {
         let limits = Limits { rows, readonly: true };
@@ -181,6 +222,7 @@ impl Statement {
             retained: rollup::Retained::default(),
             dropped: None,
             narrowed: None,
+            coverage: None,
         }
     }
 

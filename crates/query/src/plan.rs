@@ -277,6 +277,7 @@ impl<'a> Planner<'a> {
         let filter = self.read_rows(filters, filter)?;
         let span_note = self.finish_spans(filter.as_ref());
         let rate_notes = self.rate_notes(filters);
+        self.budget.record_coverage(self.coverage());
         let Self { family, table, registry, outputs, needs, .. } = self;
         let plan = Plan {
             distinct,

@@ -46,21 +46,41 @@ pub struct Contents {
     /// The findings of the closed minutes, by hour or day. `None` if they are unknown.
     pub closed: Option<Vec<(Range<u32>, Arc<Findings>)>>,
     pub open: Findings,
-    /// By [`Fact`] and the table's [`dropped_key`], as [`Fact::select`] returns them.
+    /// By [`Fact`] and the table's [`dropped_key`] or the period's start, as [`Fact::select`] returns them.
     pub facts: BTreeMap<(u8, u32), i64>,
 }
 
-/// A number that describes one table.
+/// A number that describes one table, or one period.
 #[derive(Debug, Clone, Copy)]
 pub enum Fact {
     /// The end of the last partition that was dropped to free disk space.
     DroppedUntil,
-    /// For a rollup's minutes, the Unix second of its first traffic.
+    /// For a rollup's minutes, the Unix second of its first traffic, if that is in the first window.
     FirstSecond,
     /// For raw request metrics, the Unix second before which their single spans may be gone.
     SpansLostUntil,
     Rows,
+    /// For the manifest, the start of its first window, and for raw metrics, the time of their first row.
+    Start,
+    /// A number that changes whenever a window is published that starts in a minute. Older ones are only
+    /// known by the hour or day.
+    MinuteGenerations,
+    HourGenerations,
+    DayGenerations,
 }
+
+/// Counted figures of a range stay the same for as long as this does, apart from their names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Version {
+    generations: i64,
+    dropped: i64,
+    /// The counted end, if the range has open minutes.
+    open_until: Option<i64>,
+}
+
+/// The facts on generations, with the length of their periods.
+const GENERATIONS: [(Fact, u32); 3] =
+    [(Fact::MinuteGenerations, 60), (Fact::HourGenerations, 3_600), (Fact::DayGenerations, 86_400)];
 
 /// The end of the newest window whose rows have reached the store at a Unix second.
 pub fn window_end(now_seconds: u32) -> u32 {
@@ -93,6 +113,39 @@ impl StoreView {
     /// The Unix second at which counted figures end: with the newest window, or with the closed minutes.
     pub fn counted_until(&self, now_seconds: u32) -> i64 {
         self.closed_until().max(window_end(now_seconds).into())
+    }
+
+    /// The end of the minutes that have sums.
+    pub fn summed_until(&self) -> u32 {
+        self.rollups.map_or(0, |progress| progress.minutes_until)
+    }
+
+    /// The version of a range's figures at a time.
+    pub fn version(&self, range: &Range<u32>, now_seconds: u32) -> Version {
+        let sum = |fact: Fact, keys: Range<u32>| {
+            let facts = self.contents.facts.range((fact as u8, keys.start)..(fact as u8, keys.end));
+            facts.fold(0, |sum: i64, (_, value)| sum.wrapping_add(*value))
+        };
+        let generations =
+            GENERATIONS.map(|(fact, length)| sum(fact, range.start / length * length..range.end));
+        Version {
+            generations: generations.into_iter().fold(0, i64::wrapping_add),
+            dropped: sum(Fact::DroppedUntil, 0..u32::MAX),
+            open_until: (range.end > self.summed_until()).then(|| self.counted_until(now_seconds)),
+        }
+    }
+
+    /// When the store's data starts: with a rollup's own traffic if the first minute has any, and otherwise
+    /// with the other's. Until that minute has closed, the raw rows tell.
+    pub fn first_second(&self, own: &Rollup) -> Option<i64> {
+        let known = |fact, table| self.fact(fact, table).filter(|second| *second > 0);
+        let mut rollups = [own].into_iter().chain(&ROLLUPS);
+        if let Some(start) = known(Fact::Start, &MANIFEST) {
+            return rollups.find_map(|rollup| known(Fact::FirstSecond, rollup.minutes)).or(Some(start));
+        }
+        let start = raw_metrics().filter_map(|table| known(Fact::Start, table)).min()? / 60 * 60;
+        let mut seconds = rollups.filter_map(|rollup| known(Fact::Start, rollup.raw_seconds));
+        seconds.find(|second| *second < start + 60).or(Some(start))
     }
 
     /// The end of the minutes whose sides the job has compared. Their sums end earlier while it works off a
@@ -133,8 +186,15 @@ impl Fact {
              table_number)",
             Self::DroppedUntil as u8
         )];
+        queries.push(generations());
+        let start = format!("SELECT toString(assumeNotNull(({})))", first_window());
+        queries.push(of_table(Self::Start, &MANIFEST, start));
         for rollup in &ROLLUPS {
             queries.push(of_table(Self::FirstSecond, rollup.minutes, first_second(rollup)));
+        }
+        for table in raw_metrics() {
+            let query = format!("SELECT toString(toUInt32(min(time))) FROM {}", name(table));
+            queries.push(of_table(Self::Start, table, query));
         }
         for table in [&APPLICATION_MAP_1S, &APPLICATION_MAP_1M].into_iter().filter(|_| needs_join) {
             queries.push(of_table(Self::SpansLostUntil, table, StandIns::dropped_until(table)));
@@ -150,17 +210,41 @@ impl Fact {
     }
 }
 
-/// A query for the Unix second of a rollup's first traffic, or else the start of the first window that has
-/// rows of any kind. It is 0 without one. Hours may outlive their minutes.
+fn raw_metrics() -> impl Iterator<Item = &'static Table> {
+    ROLLUPS.iter().flat_map(|rollup| [rollup.raw_seconds, rollup.raw_minutes])
+}
+
+/// A query for the start of the first published window, or 0. Hours may outlive their minutes.
+fn first_window() -> String {
+    format!(
+        "SELECT if(hour > 0 AND hour + 3600 <= minute, hour, minute) FROM (SELECT \
+         toUInt32(minIf(time, width = 60)) AS minute, toUInt32(minIf(time, width = 3600)) AS hour FROM {})",
+        name(&MANIFEST)
+    )
+}
+
+/// A query for the Unix second of a rollup's first traffic in that window, or 0.
 fn first_second(rollup: &Rollup) -> String {
     format!(
-        "WITH assumeNotNull((SELECT if(hour > 0 AND hour + 3600 <= minute, hour, minute) FROM (SELECT \
-         toUInt32(minIf(time, width = 60)) AS minute, toUInt32(minIf(time, width = 3600)) AS hour FROM {}))) \
-         AS start SELECT toString(greatest(start, toUInt32(min(first_time)))) FROM {} WHERE level = {} AND \
-         time = toDateTime(start, 'UTC')",
-        name(&MANIFEST),
+        "SELECT toString(toUInt32(min(first_time))) FROM {} WHERE level = {} AND time = \
+         toDateTime(assumeNotNull(({})), 'UTC')",
         name(rollup.minutes),
         Level::Service as u8,
+        first_window(),
+    )
+}
+
+/// A query for the rows of the [`GENERATIONS`]: by minute for over two hours, and by hour for over a day.
+/// They are sums, so a period's stays the same when it replaces those of its parts.
+fn generations() -> String {
+    let [minutes, hours, days] = GENERATIONS.map(|(fact, _)| fact as u8);
+    format!(
+        "SELECT multiIf(length = 60, {minutes}, length = 3600, {hours}, {days}), toUInt32(start), \
+         toString(digest) FROM (WITH assumeNotNull((SELECT toUInt32(max(time)) FROM {0})) AS latest, \
+         toUInt32(time) AS second SELECT multiIf(intDiv(second, 3600) + 2 >= intDiv(latest, 3600), 60, \
+         intDiv(second, 86400) + 1 >= intDiv(latest, 86400), 3600, 86400) AS length, intDiv(second, length) \
+         * length AS start, reinterpretAsInt64(sum(generation)) AS digest FROM {0} GROUP BY length, start)",
+        name(&MANIFEST)
     )
 }
 
@@ -172,6 +256,27 @@ mod tests {
     fn the_newest_window_ended_between_7_and_17_seconds_ago() {
         assert_eq!([1_006, 1_007, 1_016, 1_017].map(window_end), [990, 1_000, 1_000, 1_010]);
         assert_eq!([1_006, 1_007].map(seconds_to_next_window), [1, 10]);
+    }
+
+    #[test]
+    fn a_version_changes_with_the_generations_of_its_range_and_while_that_is_open() {
+        let version = |facts: &[(Fact, u32, i64)], range: Range<u32>, now| {
+            let facts = facts.iter().map(|(fact, start, value)| ((*fact as u8, *start), *value)).collect();
+            let rollups = Some(Progress { minutes_until: 7_200, ..Progress::default() });
+            let contents = Contents { facts, ..Contents::default() }.into();
+            StoreView { rollups, contents, ..StoreView::default() }.version(&range, now)
+        };
+        let minutes =
+            |second| [(Fact::MinuteGenerations, 3_600, 5), (Fact::MinuteGenerations, 3_660, second)];
+        for (range, is_changed) in [(3_600..3_660, false), (3_650..3_670, true), (3_670..3_680, true)] {
+            let [before, after] =
+                [6, 7].map(|generation| version(&minutes(generation), range.clone(), 7_300));
+            assert_eq!(before != after, is_changed, "{range:?}");
+        }
+        let hour = [(Fact::HourGenerations, 3_600, 11)];
+        assert_eq!(version(&hour, 3_600..7_200, 7_300), version(&minutes(6), 3_600..7_200, 9_000));
+        assert_eq!(version(&hour, 7_200..7_210, 7_217), version(&hour, 7_200..7_210, 7_226));
+        assert_ne!(version(&hour, 7_200..7_210, 7_226), version(&hour, 7_200..7_210, 7_227));
     }
 
     #[test]

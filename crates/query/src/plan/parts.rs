@@ -48,6 +48,8 @@ pub(super) struct Needs {
     pub(super) has_duration: bool,
     /// Whether names are looked up before the limit.
     pub(super) sorts_by_name: bool,
+    /// See [`crate::Coverage::has_level`].
+    pub(super) has_level: bool,
 }
 
 /// How the tables of a plan limit the time that it covers.
@@ -142,6 +144,7 @@ impl Planner<'_> {
         let Some(level) = rollup.levels.iter().copied().find(|level| self.fits(*level, filter)) else {
             return false;
         };
+        self.needs.has_level = true;
         let interval_max = self.interval_max(filter);
         let range = self.before_end(self.range.rows(self.unit()).start..self.range.rows(self.end_unit()).end);
         let progress = self.clock.store.rollups.unwrap_or_default();

@@ -5,12 +5,12 @@ use metaflow_schema::rollup::Rollup;
 use super::{
     Planner, bucket,
     counting::utc,
-    range::{Range, first_stored},
+    range::{self, Range, first_stored},
 };
 use crate::{
-    render::Sql,
+    Coverage,
+    render::{Sql, counting::Side},
     selection::{Expr, ExprKind, Predicate},
-    view::Fact,
 };
 
 impl Planner<'_> {
@@ -23,7 +23,23 @@ impl Planner<'_> {
         // The row of that second may start earlier.
         let early = first % self.unit();
         let covered = Range { lower: Some(first - early), ..self.range }.covered(units, self.last_end())?;
-        Some((covered - early).max(1))
+        // The range leaves out a row that starts before it.
+        Some((covered - early).max(1).min(self.range.covered(units, self.last_end())?))
+    }
+
+    /// `None` if the range has no start.
+    pub(super) fn coverage(&self) -> Option<Coverage> {
+        let start = u32::try_from(self.range.rows(self.unit()).start).ok()?;
+        let end = u32::try_from(self.last_end()).ok()?.max(start);
+        let finest = range::resolve(self.family.name)?.table(self.range, Some(1_000_000), self.clock);
+        Some(Coverage {
+            seconds: start..end,
+            since: end.saturating_sub(u32::try_from(self.seconds_of_range()?).ok()?),
+            step: self.bucket_micros.and_then(|micros| u32::try_from(micros / 1_000_000).ok()),
+            resolution: finest.interval.unwrap_or(1),
+            is_client_side: self.preferred == Some(Side::Client),
+            has_level: self.needs.has_level,
+        })
     }
 
     /// The seconds of a row's bucket that can have rows. The first and the last bucket may have fewer than
@@ -98,17 +114,16 @@ impl Planner<'_> {
         (is_by_minute && is_cut && !self.sources.has_older_hours).then_some(first)
     }
 
-    /// When the store's traffic starts, if that is within the range and after its first minute.
+    /// When the store's traffic starts, if that is within the range.
     fn first_second_of_store(&self) -> Option<i64> {
-        let (rollup, progress) = (Rollup::of(self.table)?, self.clock.store.rollups?);
-        let lower = self.range.lower.filter(|it| *it < self.clock.store.closed_until())?;
-        let first = self.clock.store.fact(Fact::FirstSecond, rollup.minutes)?;
+        let lower = self.range.lower?;
+        let first = self.clock.store.first_second(Rollup::of(self.table)?)?;
+        let progress = self.clock.store.rollups.unwrap_or_default();
         // Late rows that the job has yet to see may be even earlier.
         let late =
             progress.late_since.into_iter().chain((progress.stale != (0, 0)).then_some(progress.stale.0));
         let first = late.map(i64::from).filter(|it| *it < first / 60 * 60).fold(first, i64::min);
-        let last = self.range.upper.unwrap_or(i64::MAX).min(self.clock.store.closed_until());
-        Some(first).filter(|first| lower < first / 60 * 60 && *first <= last)
+        Some(first).filter(|first| lower < *first && *first < self.last_end())
     }
 }
 

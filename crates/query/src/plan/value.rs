@@ -53,6 +53,7 @@ impl Planner<'_> {
                 let nanos = Sql::Call("toUnixTimestamp64Nano", vec![Sql::Column("time")]);
                 Ok(Output::tag(self.registry.key(nanos)))
             }
+            ExprKind::Side => Ok(Output::tag(self.registry.key(Sql::Side))),
             ExprKind::Seconds => Ok(Output::metric(self.seconds(), "s")),
             ExprKind::EnumName(tag) => self.enum_name(tag),
             ExprKind::NodeType(tag) => self.node_type(tag),

@@ -23,6 +23,8 @@ pub enum ExprKind {
     Bucket,
     /// The row's time in Unix nanoseconds, in a table with sub-second times.
     Nanos,
+    /// The number of the side that observed a row of request or network metrics.
+    Side,
     /// The seconds that a group covers.
     Seconds,
     /// The name of an enum tag's value, instead of its number.
