@@ -116,6 +116,7 @@ pub(crate) async fn querier<S: QueryBackend>(store: S) -> (Supervisor, Querier<S
         timeout: TEST_TIMEOUT,
         memory_bytes: Some(1 << 30),
         retention: Retention::default(),
+        cache_bytes: 64 << 20,
     };
     let supervisor = Supervisor::start().await.unwrap();
     let querier = Querier::start(&supervisor, store, config).await.unwrap();

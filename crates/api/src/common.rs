@@ -18,7 +18,7 @@ pub struct PageRequest {
     pub from: Option<u32>,
     /// The end of that range, which it excludes.
     pub to: Option<u32>,
-    /// In the [filter syntax](../filters.md).
+    /// In the filter syntax, such as `namespace=shop -protocol=dns`.
     pub filter: String,
     /// Ignores the invalid terms of the filter instead of failing.
     pub lenient: bool,
@@ -42,7 +42,7 @@ pub struct Caveats {
 }
 
 impl PageRequest {
-    const LAST_DEFAULT: u32 = 900;
+    pub const LAST_DEFAULT: u32 = 900;
 
     /// The Unix seconds of its range at a time. A range that ends now includes the current second.
     pub fn range(&self, now: u32) -> Result<Range<u32>, &'static str> {

@@ -13,6 +13,7 @@ use crate::alerts::{self, Alerting, AlertsRequest};
 use crate::cluster::{
     DrainPlan, KnownAgent, MemberOptions, MemberReport, Members, Overview, Reachability, Removed, Status,
 };
+use crate::common::PageRequest;
 use crate::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
@@ -34,11 +35,15 @@ use crate::query::{
     Profile, ProfileRequest, QueryRequest, QueryResponse, ResultRow, SpanRow, Success, TopRequest,
     TopResponse, TraceRequest, TraceTree,
 };
+use crate::services::{
+    ActiveServices, DetailsParams, MapParams, Page, ServiceDetails, ServiceList, ServiceMap, ServiceNetwork,
+    ServiceParams, ServiceTags, ServiceTraffic, TrafficParams,
+};
 use crate::session::{Login, LoginLink, RevokeSessions, SessionStatus};
 use crate::stores::{AddStore, DeleteRows, Deleted, DrainStore, ReplaceStore, StoreChanged, StoreServer};
 use crate::tags::{self, Overrides};
 use crate::tail::{TailRequest, TailResponse};
-use crate::{Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
+use crate::{Body, Both, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
 /// Declares a constant for each endpoint, so that none can be missing from the OpenAPI document.
 macro_rules! endpoints {
@@ -68,6 +73,20 @@ endpoints! {
     FOLDED_STACKS: Get "/v1/profile/folded", ProfileRequest => Text;
     /// Request rates, errors and latencies of the active services.
     TOP: Get "/v1/top", TopRequest => TopResponse;
+    /// The services with their rates, errors, latencies and callers.
+    SERVICES: Get "/v1/services", PageRequest => Page<ServiceList>;
+    /// When each service had its first and its last request.
+    ACTIVE_SERVICES: Get "/v1/services/active", PageRequest => Page<ActiveServices>;
+    /// The calls between services, or between groups of them.
+    MAP: Get "/v1/map", Both<MapParams, PageRequest> => Page<ServiceMap>;
+    /// The requests of a service or a group over time.
+    SERVICE_TRAFFIC: Get "/v1/service/traffic", Both<TrafficParams, PageRequest> => Page<ServiceTraffic>;
+    /// A service's requests by endpoint, instance, caller or callee.
+    SERVICE_DETAILS: Get "/v1/service/details", Both<DetailsParams, PageRequest> => Page<ServiceDetails>;
+    /// The tags and labels of a service's latest instances.
+    SERVICE_TAGS: Get "/v1/service/tags", Both<ServiceParams, PageRequest> => Page<ServiceTags>;
+    /// A service's TCP connections. The filter does not apply.
+    SERVICE_NETWORK: Get "/v1/service/network", Both<ServiceParams, PageRequest> => Page<ServiceNetwork>;
     /// The health of services, and the causes of their problems.
     DIAGNOSIS: Get "/v1/diagnosis", DiagnosisRequest => Diagnosis;
     /// The incidents and deployments in a time range.

@@ -26,6 +26,7 @@ mod openapi;
 pub mod patterns;
 pub mod placement;
 pub mod query;
+pub mod services;
 pub mod session;
 pub mod stores;
 pub mod tabular;
@@ -56,6 +57,8 @@ pub fn response_timeout(path: &str) -> Duration {
         "/v1/stats/",
         "/v1/profile/",
         "/v1/top",
+        "/v1/service",
+        "/v1/map",
         "/v1/tail",
         "/v1/diagnosis",
         "/v1/changes",
@@ -92,6 +95,10 @@ pub enum Method {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 pub struct NoParams {}
+
+/// The query parameters of two types.
+#[derive(Debug)]
+pub struct Both<A, B>(PhantomData<(A, B)>);
 
 /// A JSON request body.
 #[derive(Debug)]

@@ -233,9 +233,16 @@ pub struct TopRequest {
     pub until: Option<u32>,
 }
 
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TopResponse {
+    /// The time that the counts cover. It leaves out the time before the first data.
     pub seconds: u32,
+    /// The Unix second at which they end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counted_until: Option<u32>,
+    /// The Unix second from which they may be too low, until their minute has closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provisional_since: Option<u32>,
     /// Busiest first.
     pub services: Vec<ServiceStats>,
     /// Caveats, such as that some requests may count twice, or that late ones may not count yet.

@@ -104,6 +104,7 @@ fn routes() -> Router<Services> {
         .merge(trace::routes())
         .merge(profile::routes())
         .merge(top::routes())
+        .merge(v1::services::routes())
         .merge(diagnosis::routes())
         .merge(v1::incidents::routes())
         .merge(v1::objectives::routes())

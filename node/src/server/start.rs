@@ -217,6 +217,7 @@ fn querier_config(config: &Config) -> querier::Config {
         timeout: *timeout,
         memory_bytes: memory.map(|size| size.0),
         retention: config.retention.days,
+        cache_bytes: config.memory_split().total / 4,
     }
 }
 

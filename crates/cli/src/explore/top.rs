@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
+use metaflow_alerts::timestamp;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::is_service_name;
 use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
@@ -62,6 +63,9 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     let top = fetch(client, range, &filter).await?;
     warn_if_partial(top.partial.as_ref());
     top.warning.iter().for_each(|text| metaflow_terminal::eprintln(&format_args!("warning: {text}")));
+    if matches!(format, Format::Table | Format::Wide | Format::Csv) {
+        metaflow_terminal::eprintln(&format_args!("services in {}", covered(&top)));
+    }
     print(&match format {
         Format::Table | Format::Wide => render(&top, false),
         Format::Csv => csv_with_fields(&CSV_FIELDS, &objects(&top.services), true),
@@ -90,7 +94,8 @@ async fn fetch(client: &Client, range: TimeRange, filter: &Filter) -> Result<Top
     Ok(top)
 }
 
-fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_screen: bool) -> String {
+fn render(top: &TopResponse, is_screen: bool) -> String {
+    let TopResponse { seconds, services, warning, partial, .. } = top;
     let shown = if is_screen { ROWS_MAX } else { services.len() };
     let hidden = services.len().saturating_sub(shown);
     let row = |service: &ServiceStats| {
@@ -109,7 +114,7 @@ fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_
     let rows: Vec<Vec<String>> = services.iter().take(shown).map(row).collect();
     let mut out = String::new();
     if is_screen {
-        out.push_str(&format!("MetaFlow: services in the last {seconds} s\n\n"));
+        out.push_str(&format!("MetaFlow: services in {}\n\n", covered(top)));
         // Each refresh clears the screen, including standard error.
         out.extend(
             partial
@@ -127,6 +132,14 @@ fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_
         out.push_str(&format!("... and {hidden} more\n"));
     }
     out
+}
+
+/// The time that the figures cover.
+fn covered(TopResponse { seconds, counted_until, .. }: &TopResponse) -> String {
+    match counted_until {
+        Some(until) => format!("the {seconds} s until {}", timestamp(*until)),
+        None => format!("the last {seconds} s"),
+    }
 }
 
 fn errors(service: &ServiceStats) -> String {
@@ -184,13 +197,11 @@ nginx    HTTP      2.0    5.0% (6)  12       250us  2.5ms  a, b, curl, +1
 redis    Redis     0.5    0         0        -      2.00s  -
 shop     TLS       -      -         -        -      -      curl
 ";
-        assert_eq!(
-            render(&TopResponse { seconds: 60, services, warning: None, partial: None }, false),
-            expected
-        );
+        assert_eq!(render(&TopResponse { seconds: 60, services, ..TopResponse::default() }, false), expected);
+        let screen =
+            render(&TopResponse { seconds: 60, counted_until: Some(70), ..TopResponse::default() }, true);
         assert!(
-            render(&TopResponse { seconds: 60, services: vec![], warning: None, partial: None }, true)
-                .contains("(no requests yet)")
+            screen.contains("in the 60 s until 1970-01-01T00:01:10Z") && screen.contains("(no requests yet)")
         );
     }
 }

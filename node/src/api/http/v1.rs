@@ -16,6 +16,7 @@ pub(crate) mod observe;
 pub(crate) mod overview;
 pub(crate) mod patterns;
 pub(crate) mod profile;
+pub(crate) mod services;
 pub(crate) mod stores;
 pub(crate) mod tags;
 pub(crate) mod tail;

@@ -11,6 +11,7 @@ use super::compact;
 const RESULT_BYTES_MAX: usize = 100_000;
 /// Healthy services in a diagnosis, which lists the others first.
 const HEALTHY_MAX: usize = 100;
+const SERVICES_MAX: usize = 100;
 const SINCE_DEFAULT: &str = "15m";
 const LIMIT_DEFAULT: &str = "50";
 /// Points per series in a range.
@@ -60,6 +61,38 @@ pub(super) const TOOLS: &[Tool] = &[
                 add_note(body, format!("only {HEALTHY_MAX} of the healthy services are listed"));
             }
             body["findings"].as_array_mut().into_iter().flatten().for_each(remove_charts);
+        },
+    },
+    Tool {
+        name: "services",
+        description: "Lists the 100 busiest services with their request rate per second, errors, latency \
+            percentiles in microseconds and busiest callers.",
+        arguments: &[
+            ("filter", "Terms that must all match, such as: namespace=shop -protocol=dns cart"),
+            SINCE,
+            TIME,
+        ],
+        required: 0,
+        request: |it| {
+            let range = match it.text("time").is_empty() {
+                true => vec![("last", it.seconds.to_string())],
+                false => {
+                    vec![("from", it.end.saturating_sub(it.seconds).to_string()), ("to", it.end.to_string())]
+                }
+            };
+            get(v1::SERVICES.path, &[range, vec![("filter", it.text("filter"))]].concat())
+        },
+        trim: |body| {
+            let mut count = 0;
+            retain(&mut body["services"], |_| {
+                count += 1;
+                count <= SERVICES_MAX
+            });
+            if count > SERVICES_MAX {
+                add_note(body, format!("only {SERVICES_MAX} of {count} services are listed; use filter"));
+            }
+            let services = body["services"].as_array_mut().into_iter().flatten();
+            services.filter_map(Value::as_object_mut).for_each(|service| drop(service.remove("rates")));
         },
     },
     Tool {
