@@ -49,7 +49,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{FutureExt as _, TryFutureExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+use metaflow_counting::store::Decode;
 use metaflow_engine::{regions::Shard, supervisor::Engine};
 use metaflow_schema::Table;
 use tokio::sync::watch;
@@ -69,6 +70,7 @@ pub use fence::{FenceCondition, FencingToken};
 pub use health::Fingerprint;
 pub use lookup::{StoredSeries, TagValue};
 pub use members::{REPLICAS_MAX, Upkeep};
+pub use metaflow_counting::job::Round as RollupRound;
 pub use metaflow_engine::{Credentials, Servers};
 pub use migrate::Migration;
 pub use pushes::Pushes;
@@ -76,7 +78,7 @@ pub use ranges::IdRanges;
 pub use removals::{Removal, Removals, removal_message};
 pub use repair::{LostRows, Repairs};
 pub use retention::{AppliedRetention, SETTING_DAYS};
-pub use rollup::{RollupJob, RollupRound, TURN_SECONDS};
+pub use rollup::{RollupJob, TURN_SECONDS};
 pub use space::{Allowances, Shortage, StoredPartition};
 
 /// How long [`Store::ping`] waits.
@@ -316,6 +318,21 @@ impl Store {
             .await
     }
 
+    /// Inserts tab-separated lines with all columns of a table.
+    async fn insert_lines(&self, table: &Table, lines: &str) -> Result<(), Error> {
+        if lines.is_empty() {
+            return Ok(());
+        }
+        let columns: Vec<_> = table.columns().iter().map(|column| column.name.as_str()).collect();
+        let sql = format!("INSERT INTO {} ({}) FORMAT TabSeparated", qualified(table), columns.join(", "));
+        self.request(|client| async move {
+            let mut upload = client.upload(sql, &client::COMPUTED_INSERT_SETTINGS);
+            upload.send(Bytes::copy_from_slice(lines.as_bytes())).await?;
+            upload.finish().await
+        })
+        .await
+    }
+
     /// Runs a read-only statement and returns the response body, up to `bytes_max`. Dropping the future
     /// cancels the query.
     pub async fn query(
@@ -337,7 +354,41 @@ impl Store {
         futures::future::ready(chunks).try_flatten_stream()
     }
 
-    /// Runs an internal statement and returns its rows as strings.
+    /// Like [`Self::query_stream`], for rows that take up to `bytes_max`.
+    fn query_rows<T: Decode>(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        bytes_max: usize,
+    ) -> client::Body<T> {
+        let rows = self
+            .shared
+            .deletions
+            .ensure_readable()
+            .map(|()| self.client().query_rows(sql, settings, bytes_max));
+        futures::future::ready(rows).try_flatten_stream().boxed()
+    }
+
+    /// Runs an internal statement and returns its rows.
+    pub async fn select<T: Decode>(&self, sql: &str) -> Result<Vec<T>, Error> {
+        self.select_within(sql, &[], client::QUERY_TIMEOUT).await
+    }
+
+    /// Like [`Self::select`], for a result that always has one row.
+    pub async fn select_one<T: Decode>(&self, sql: &str) -> Result<T, Error> {
+        client::only(self.select(sql).await?)
+    }
+
+    async fn select_within<T: Decode>(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        timeout: Duration,
+    ) -> Result<Vec<T>, Error> {
+        self.request(|client| async move { client.select_within(sql, settings, timeout).await }).await
+    }
+
+    /// Runs a statement and returns its cells as text, for a caller that does not know its columns.
     pub async fn rows(&self, sql: &str) -> Result<Vec<Vec<String>>, Error> {
         client::parse_rows(self.execute_within(sql, &[], client::QUERY_TIMEOUT).await?)
     }
@@ -360,15 +411,8 @@ impl Store {
             self.execute(&format!("SYSTEM SYNC REPLICA {} LIGHTWEIGHT", qualified(table)), &[]).await?;
         }
         for ids in ids.chunks(LOOKUP_IDS_MAX) {
-            for row in self.rows(&stored_batches_sql(table, partition, ids)).await? {
-                let [agent_id, seq] = row.as_slice() else {
-                    return Err(Error::Unknown("unexpected columns in the batch lookup result".to_owned()));
-                };
-                let (Ok(agent_id), Ok(seq)) = (agent_id.parse(), seq.parse()) else {
-                    return Err(Error::Unknown("unexpected types in the batch lookup result".to_owned()));
-                };
-                found.insert(BatchId { agent_id, seq });
-            }
+            let stored: Vec<(u32, u64)> = self.select(&stored_batches_sql(table, partition, ids)).await?;
+            found.extend(stored.into_iter().map(|(agent_id, seq)| BatchId { agent_id, seq }));
         }
         Ok(found)
     }
@@ -412,12 +456,8 @@ impl Store {
             // Keeper records a token together with its block, and for all replicas.
             return Ok(String::new());
         }
-        let rows = self.rows("SELECT toInt64(toUnixTimestamp(now())) - toInt64(uptime())").await?;
-        let start = rows
-            .first()
-            .and_then(|row| row.first())
-            .and_then(|text| text.parse::<i64>().ok())
-            .ok_or_else(|| Error::Unknown("ClickHouse did not return its start time".to_owned()))?;
+        let start: i64 =
+            self.select_one("SELECT toInt64(toUnixTimestamp(now())) - toInt64(uptime())").await?;
         let mut starts = self.shared.starts.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let known = starts.entry(self.pinned.clone()).or_insert(start);
         if (*known - start).abs() > START_TOLERANCE_SECONDS {
@@ -448,15 +488,6 @@ fn stored_batches_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String 
 /// A table's name with its database, quoted.
 fn qualified(table: &Table) -> String {
     format!("{}.`{}`", table.database, table.name)
-}
-
-/// The cells of a row that an internal statement returned.
-fn row<const CELLS: usize>(cells: Vec<String>) -> Result<[String; CELLS], Error> {
-    cells.try_into().map_err(|_| Error::Unknown(format!("a result does not have {CELLS} columns")))
-}
-
-fn number<T: std::str::FromStr>(cell: &str) -> Result<T, Error> {
-    cell.parse().map_err(|_| Error::Unknown(format!("a result has {cell:?} instead of a number")))
 }
 
 /// Quotes a string as a SQL literal.

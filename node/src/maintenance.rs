@@ -13,14 +13,17 @@ use std::{
     time::Duration,
 };
 
-use metaflow_actors::local_state::{ColumnFamily, Disk};
-use metaflow_actors::store::{Allowances, AppliedRetention, Error, Store, StoredPartition};
+use metaflow_actors::{
+    local_state::{ColumnFamily, Disk},
+    store::{Allowances, AppliedRetention, Error, Store, StoredPartition},
+};
 use metaflow_schema::retention::{Retention, Signal};
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
-use crate::monitoring::metrics::Reading;
-use crate::{clock, config};
+use crate::{clock, config, monitoring::metrics::Reading};
 
 /// Interval between checks of the free space. The default reserve lasts that long at 200 MB/s.
 const SPACE_INTERVAL: Duration = Duration::from_secs(5);
@@ -182,7 +185,7 @@ impl Maintenance {
     }
 
     /// Logs only the first of a step's consecutive failures.
-    fn record(&self, step: Step, result: Result<(), Error>) {
+    fn record(&self, step: Step, result: Result<(), impl std::fmt::Display>) {
         let mut status = self.lock();
         match result {
             Ok(()) => drop(status.errors.remove(&step)),

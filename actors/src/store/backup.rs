@@ -8,6 +8,7 @@ mod marks;
 
 use std::time::Duration;
 
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     TABLES, Table,
     ddl::{self, BACKUP_DATABASE, BACKUP_DISK, DROPPED, ID_RANGES, RESOURCES, SHARED_NAMES},
@@ -18,9 +19,14 @@ use metaflow_schema::{
         summaries::DAYS,
     },
 };
+use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use super::{Error, Store, client, number, qualified, quoted, regions::Shard, retention::SYSTEM_NAME, row};
+use super::{
+    Error, Store, client, number, qualified, quoted,
+    regions::Shard,
+    retention::{SYSTEM_NAME, expiring_tables},
+};
 
 pub use chain::Chain;
 
@@ -50,6 +56,23 @@ pub enum Stage {
     Rows,
     /// The tables that give meaning to IDs and to missing rows, and a [`StateTable`].
     Names,
+}
+
+/// The mutations that have not finished.
+#[derive(Row, Deserialize)]
+struct Mutations {
+    parts: i64,
+    failed_at: u32,
+    reason: String,
+}
+
+/// A `BACKUP` or `RESTORE`.
+#[derive(Row, Deserialize)]
+struct Operation {
+    state: String,
+    error: String,
+    total_size: u64,
+    compressed_size: u64,
 }
 
 impl Stage {
@@ -132,8 +155,7 @@ impl Store {
              rows > 0 AND full_name IN ({}) GROUP BY 1 ORDER BY 1",
             Vec::from_iter(names).join(", ")
         );
-        let parse = |cells| row(cells).and_then(|[name, rows]| Ok((name, number(&rows)?)));
-        self.rows(&sql).await?.into_iter().map(parse).collect()
+        self.select(&sql).await
     }
 
     /// Keeps nodes from reusing the IDs that were assigned after a backup was made, because agents still have
@@ -159,19 +181,19 @@ impl Store {
     }
 
     async fn wait_for_mutations(&self, purpose: &str) -> Result<(), Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
+        let names: Vec<_> = expiring_tables().map(|(name, _)| quoted(&name)).collect();
         let pending = format!(
-            "SELECT sum(parts_to_do), max(latest_fail_time), argMax(latest_fail_reason, latest_fail_time) \
+            "SELECT toInt64(sum(parts_to_do)) AS parts, toUInt32(max(latest_fail_time)) AS failed_at, \
+             argMax(latest_fail_reason, latest_fail_time) AS reason \
              FROM system.mutations WHERE NOT is_done AND {SYSTEM_NAME} IN ({}) HAVING count() > 0",
             names.join(", ")
         );
         let (started, mut last_progress, mut last_logged) = (Instant::now(), Instant::now(), Instant::now());
-        let (mut known_parts, mut known_failure) = (String::new(), String::new());
+        let (mut known_parts, mut known_failure) = (-1, 0);
         loop {
-            let failure = match self.rows(&pending).await.map(|mut rows| rows.pop()) {
+            let failure = match self.select(&pending).await.map(|mut rows| rows.pop()) {
                 Ok(None) => return Ok(()),
-                Ok(Some(cells)) => {
-                    let [parts, failed_at, reason] = row(cells)?;
+                Ok(Some(Mutations { parts, failed_at, reason })) => {
                     if last_logged.elapsed() >= PROGRESS_INTERVAL {
                         tracing::info!(parts_left = %parts, "waiting for ClickHouse to {purpose}");
                         last_logged = Instant::now();
@@ -205,22 +227,26 @@ impl Store {
         let id = quoted(&self.query_id());
         let settings = [settings, &[format!("id = {id}")]].concat().join(", ");
         self.execute(&format!("{statement} SETTINGS {settings} ASYNC"), &[]).await?;
-        let status =
-            format!("SELECT status, error, total_size, compressed_size FROM system.backups WHERE id = {id}");
+        let status = format!(
+            "SELECT toString(status) AS state, error, total_size, compressed_size FROM system.backups \
+             WHERE id = {id}"
+        );
         let (started, mut last_report) = (Instant::now(), Instant::now());
         loop {
             sleep(poll_interval(started)).await;
-            let cells = match self.rows(&status).await {
+            let operation = match self.select::<Operation>(&status).await {
                 Err(_) if last_report.elapsed() < SILENCE_TIMEOUT => continue,
                 rows => rows?.pop().ok_or_else(|| Error::Setup("ClickHouse has restarted".to_owned()))?,
             };
-            let [status, error, total, written] = row(cells)?;
-            match status.as_str() {
+            match operation.state.as_str() {
                 "CREATING_BACKUP" | "RESTORING" => last_report = Instant::now(),
                 "BACKUP_CREATED" | "RESTORED" => {
-                    return Ok(BackupSize { total_bytes: number(&total)?, written_bytes: number(&written)? });
+                    return Ok(BackupSize {
+                        total_bytes: operation.total_size,
+                        written_bytes: operation.compressed_size,
+                    });
                 }
-                _ => return Err(client::classify_response(error)),
+                _ => return Err(client::classify_response(operation.error)),
             }
         }
     }
@@ -233,8 +259,9 @@ fn poll_interval(started: Instant) -> Duration {
 
 impl BackupLocation {
     pub async fn find(server: Store, shard: &Shard) -> Result<Self, Error> {
-        let disks =
-            server.rows(&format!("SELECT name FROM system.disks WHERE name = '{BACKUP_DISK}'")).await?;
+        let disks = server
+            .select::<String>(&format!("SELECT name FROM system.disks WHERE name = '{BACKUP_DISK}'"))
+            .await?;
         Ok(Self { server, shard_number: shard.number, is_disk: !disks.is_empty() })
     }
 
@@ -303,7 +330,7 @@ impl StateTable {
             "SELECT name FROM system.tables WHERE database = '{BACKUP_DATABASE}' AND \
              metadata_modification_time < now() - INTERVAL 1 DAY"
         );
-        for name in server.rows(&abandoned).await?.concat() {
+        for name in server.select::<String>(&abandoned).await? {
             Self { server: server.clone(), name: format!("{BACKUP_DATABASE}.`{name}`") }.remove().await?;
         }
         let name = format!("{BACKUP_DATABASE}.`{}`", server.query_id());

@@ -38,7 +38,7 @@ impl Store {
         for attempt in 1_u64.. {
             sleep(interval).await;
             interval = (2 * interval).min(POLL_INTERVAL_MAX);
-            match timeout(POLL_TIMEOUT, self.rows(&sql)).await {
+            match timeout(POLL_TIMEOUT, self.select::<u8>(&sql)).await {
                 Ok(Ok(rows)) if !rows.is_empty() => was_seen = true,
                 // The query itself may be what overloads ClickHouse.
                 Err(_) | Ok(Err(super::Error::Transient { .. })) if was_seen => {}

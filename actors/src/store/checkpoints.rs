@@ -11,10 +11,12 @@ use std::{
 };
 
 use futures::future::join_all;
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     TABLES,
     ddl::{DROPPED, ID_RANGES, RESOURCES, SERVER_RECORDS, SERVER_STATE},
 };
+use serde::Deserialize;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -22,11 +24,10 @@ use tokio::{
 
 use super::{
     Error, Store,
-    client::{Client, QUERY_TIMEOUT},
+    client::{Client, QUERY_TIMEOUT, only},
     gaps::Part,
-    number,
     probes::PROBE_TIMEOUT_MAX,
-    quoted, row,
+    quoted,
     topology::{Census, Checkpoint, LostRange, Partitions, State, record},
 };
 
@@ -43,6 +44,16 @@ pub(super) struct Checkpoints {
     seen: Mutex<BTreeMap<String, Checkpoint>>,
     /// What this process has written to. Every write notifies.
     written: watch::Sender<BTreeSet<Part>>,
+}
+
+/// The [`Partitions`] of a table.
+#[derive(Row, Deserialize)]
+struct CountedTable {
+    full_name: String,
+    first: u32,
+    last: u32,
+    last_block: u64,
+    last_expiry: u32,
 }
 
 impl Checkpoints {
@@ -146,7 +157,7 @@ impl Store {
 
     async fn request_state(&self, url: &String) -> Result<State, Error> {
         let sql = format!("SELECT kind, key, value, version FROM {SERVER_STATE}");
-        let rows = if url.is_empty() { self.rows(&sql).await? } else { self.rows_on(url, &sql).await? };
+        let rows = if url.is_empty() { self.select(&sql).await? } else { self.rows_on(url, &sql).await? };
         State::parse(url, rows)
     }
 }
@@ -156,19 +167,17 @@ async fn count_tables(client: &Client) -> Result<BTreeMap<String, Partitions>, E
     let names = Vec::from_iter(names.chain([RESOURCES, ID_RANGES].map(str::to_owned)).map(|it| quoted(&it)));
     // The ID of a time partition is its first second.
     let sql = format!(
-        "SELECT full_name, min(start), max(start), argMax(block, start), argMax(expiry, start) FROM (SELECT \
+        "SELECT full_name, min(start) AS first, max(start) AS last, toUInt64(argMax(block, start)) AS \
+         last_block, argMax(expiry, start) AS last_expiry FROM (SELECT \
          concat(database, '.', table) AS full_name, toUInt32OrZero(partition_id) AS start, \
          max(max_block_number) AS block, toUInt32(min(delete_ttl_info_min)) AS expiry FROM system.parts \
          WHERE active AND rows > 0 AND full_name IN ({}) GROUP BY full_name, start) GROUP BY full_name",
         names.join(", ")
     );
-    let parse = |cells| {
-        let [name, first, last, block, expiry] = row(cells)?;
-        let (first, last, block, expiry) =
-            (number(&first)?, number(&last)?, number(&block)?, number(&expiry)?);
-        Ok((name, Partitions { first, last, block, expiry }))
+    let entry = |CountedTable { full_name, first, last, last_block, last_expiry }| {
+        (full_name, Partitions { first, last, block: last_block, expiry: last_expiry })
     };
-    client.rows(&sql).await?.into_iter().map(parse).collect()
+    Ok(client.select::<CountedTable>(&sql).await?.into_iter().map(entry).collect())
 }
 
 async fn lost_tables(
@@ -181,10 +190,9 @@ async fn lost_tables(
         return Ok(None);
     }
     // Rows may have been deleted or dropped since the checkpoint. A table's mutations are in its directory.
-    let mutated =
-        client.rows("SELECT DISTINCT concat(database, '.', table) FROM system.mutations").await?.concat();
-    let dropped = client.rows(&format!("SELECT max(version) FROM {DROPPED}")).await?;
-    let dropped_until: u32 = number(&dropped.concat().concat())?;
+    let mutated: Vec<String> =
+        client.select("SELECT DISTINCT concat(database, '.', table) FROM system.mutations").await?;
+    let dropped_until: u32 = only(client.select(&format!("SELECT max(version) FROM {DROPPED}")).await?)?;
     tables.retain(|name, it| !mutated.contains(name) && !(1..dropped_until).contains(&it.last));
     Ok(state.loss_of(&tables))
 }

@@ -8,16 +8,16 @@
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use metaflow_counting::sql::within;
 use metaflow_query::{
     deletion::{Deletion, Target},
     distributed,
-    rollup::within,
 };
 use metaflow_schema::{Table, ddl::DELETED_KEYS};
 use tokio::time::timeout;
 
 use super::{
-    Error, Store, client, number, qualified, quoted,
+    Error, Store, client, qualified, quoted,
     regions::{MissingShards, distributed_settings},
     retention::SYSTEM_NAME,
 };
@@ -35,8 +35,7 @@ impl Store {
         let missing = MissingShards::default();
         let sql = self.across_shards(&missing)(&format!("SELECT count() FROM ({})", deletion.keys));
         missing.ensure_empty()?;
-        let body = self.execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await?;
-        number(&client::parse_rows(body)?.concat().concat())
+        client::only(self.select_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await?)
     }
 
     /// Fails with [`Error::Setup`] if [`Self::delete_rows`] would refuse now.
@@ -77,8 +76,8 @@ impl Store {
             self.wait_for_repairs().await?;
             for &(server, rows @ (table, condition)) in &all {
                 let sql = format!("SELECT 1 FROM {table} WHERE {condition} AND {is_old} LIMIT 1");
-                let found = server.client().execute_within(&sql, &[], STATEMENT_TIMEOUT).await?;
-                pending.extend((!client::parse_rows(found)?.is_empty()).then_some((server, rows)));
+                let found = server.client().select_within::<u8>(&sql, &[], STATEMENT_TIMEOUT).await?;
+                pending.extend((!found.is_empty()).then_some((server, rows)));
             }
             if pending.is_empty() {
                 return record(&servers, id, &statements).await;
@@ -95,7 +94,7 @@ impl Store {
             quoted(&qualified(table)),
             2 * STATEMENT_TIMEOUT.as_secs()
         );
-        Ok(!self.rows(&sql).await?.is_empty())
+        Ok(!self.select::<u8>(&sql).await?.is_empty())
     }
 
     /// A running repair may have read rows before they were deleted.

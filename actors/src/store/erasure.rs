@@ -1,5 +1,6 @@
 //! Erases tag values and span names from the store. See [`metaflow_query::deletion::Erasure`].
 
+use metaflow_counting::store::Decode;
 use metaflow_query::deletion::{ERASED, Erasure, SPAN_METRICS, SPAN_NAME_KEY};
 use metaflow_schema::{
     ddl::{RESOURCES, SHARED_NAMES},
@@ -9,11 +10,10 @@ use metaflow_schema::{
 use tokio::sync::watch;
 
 use super::{
-    Error, Store, client,
+    Error, Store,
     deletion::STATEMENT_TIMEOUT,
-    number, qualified,
+    qualified,
     regions::{MissingShards, distributed_settings},
-    row,
 };
 use crate::metadata::placement::string_hash;
 
@@ -38,24 +38,18 @@ impl Store {
     /// Runs the queries of an erasure on all shards.
     pub async fn find_erasable(&self, erasure: &Erasure) -> Result<Erasable, Error> {
         let Erasure { ids, span_names, quotes } = erasure;
-        let read = async |sql: Option<&String>| {
-            let Some(sql) = sql else { return Ok(vec![]) };
-            let missing = MissingShards::default();
-            let sql = self.across_shards(&missing)(sql);
-            missing.ensure_empty()?;
-            client::parse_rows(self.execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await?)
-        };
         let mut found = Erasable::default();
-        for cells in read(ids.as_ref()).await? {
-            let [kind, id] = row(cells)?;
-            let (kind, id) = (Kind::from_number(number(&kind)?), number(&id)?);
-            found.ids.extend(kind.map(|kind| (kind, id)));
+        if let Some(sql) = ids {
+            let sql = format!("SELECT * APPLY toUInt64 FROM ({sql})");
+            for (kind, id) in self.select_from_all::<(u64, u64)>(&sql).await? {
+                found.ids.extend(Kind::from_number(kind as u8).map(|kind| (kind, id as u32)));
+            }
         }
-        for cells in read(span_names.as_ref()).await? {
-            found.span_names.push(number(&cells.concat())?);
+        if let Some(sql) = span_names {
+            found.span_names = self.select_from_all(sql).await?;
         }
         for sql in quotes {
-            found.quotes.extend(read(Some(sql)).await?.concat());
+            found.quotes.extend(self.select_from_all::<String>(sql).await?);
         }
         Ok(found)
     }
@@ -64,18 +58,22 @@ impl Store {
     pub async fn values_of(&self, ids: &[(Kind, u32)]) -> Result<Vec<String>, Error> {
         let mut values = vec![];
         for ids in ids.chunks(STATEMENT_VALUES) {
-            let missing = MissingShards::default();
             let keys = format!("SELECT kind, name FROM {DICTIONARY} WHERE {}", not_erased(ids));
             let sql = format!(
                 "WITH entries AS ({keys}) SELECT name FROM entries UNION DISTINCT \
                  SELECT name FROM {RESOURCES} WHERE (kind, key) IN (SELECT * FROM entries) AND name != ''"
             );
-            let sql = self.across_shards(&missing)(&sql);
-            missing.ensure_empty()?;
-            let body = self.execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await?;
-            values.extend(client::parse_rows(body)?.concat());
+            values.extend(self.select_from_all::<String>(&sql).await?);
         }
         Ok(values)
+    }
+
+    /// Fails unless all shards respond.
+    async fn select_from_all<T: Decode>(&self, sql: &str) -> Result<Vec<T>, Error> {
+        let missing = MissingShards::default();
+        let sql = self.across_shards(&missing)(sql);
+        missing.ensure_empty()?;
+        self.select_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await
     }
 
     /// Erases values from every server of every shard. The metrics of a span name are deleted with it.
@@ -121,7 +119,11 @@ impl Store {
     async fn rename_entries(&self, ids: &[(Kind, u32)]) -> Result<(), Error> {
         for ids in ids.chunks(STATEMENT_VALUES) {
             let named = not_erased(ids);
-            if !self.rows(&format!("SELECT 1 FROM {DICTIONARY} WHERE {named} LIMIT 1")).await?.is_empty() {
+            if !self
+                .select::<u8>(&format!("SELECT 1 FROM {DICTIONARY} WHERE {named} LIMIT 1"))
+                .await?
+                .is_empty()
+            {
                 if ids.iter().any(|(kind, _)| *kind == Kind::AppService || kind.has_keys()) {
                     let keys = format!("SELECT kind, name FROM {DICTIONARY} WHERE {named}");
                     self.mutate(&format!("ALTER TABLE {RESOURCES} DELETE WHERE (kind, key) IN ({keys})"))

@@ -74,7 +74,7 @@ impl Store {
              AND startsWith(query, 'INSERT INTO {}')",
             qualified(table)
         );
-        self.column(&running).await
+        Ok(self.select::<String>(&running).await?.into_iter().collect())
     }
 
     /// Requests that any node's query be killed. It has ended once it is no longer listed as running.
@@ -86,12 +86,7 @@ impl Store {
     /// The highest token of any claim in this partition of the table.
     pub async fn highest_token(&self, table: &Table, partition: u32) -> Result<FencingToken, Error> {
         let sql = format!("SELECT max(token) FROM {CLAIMS} WHERE {}", partition_filter(table, partition));
-        let token = self.column(&sql).await?.iter().next().and_then(|text| text.parse().ok());
-        token.map(FencingToken).ok_or_else(|| Error::Unknown(format!("unexpected result from {CLAIMS}")))
-    }
-
-    async fn column(&self, sql: &str) -> Result<HashSet<String>, Error> {
-        Ok(self.rows(sql).await?.into_iter().filter_map(|row| row.into_iter().next()).collect())
+        self.select_one(&sql).await.map(FencingToken)
     }
 }
 

@@ -6,12 +6,14 @@
 
 use std::{ops::Range, sync::atomic::Ordering};
 
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     Rows, TABLES, Table,
     ddl::{GAP_KEY, GAPS},
 };
+use serde::Deserialize;
 
-use super::{Error, Store, number, quoted, row, topology::Debt};
+use super::{Error, Store, quoted, topology::Debt};
 
 /// Gaps that a repair takes at a time.
 const GAPS_MAX: usize = 20_000;
@@ -44,6 +46,19 @@ pub(super) enum Part {
 pub(super) struct Gap {
     pub(super) debt: Debt,
     pub(super) extent: Extent,
+    writer: u64,
+    version: u64,
+}
+
+/// A row of [`GAPS`].
+#[derive(Row, Deserialize)]
+struct StoredGap {
+    server: String,
+    source: String,
+    source_id: String,
+    part: String,
+    start: u32,
+    end: u32,
     writer: u64,
     version: u64,
 }
@@ -137,16 +152,12 @@ impl Store {
             quoted(server)
         );
         let is_notice = self.pinned.as_deref() == Some(server);
-        let parse = |cells| {
-            let [server, source, source_id, part, start, end, writer, version] = row(cells)?;
+        let parse = |StoredGap { server, source, source_id, part, start, end, writer, version }| {
             let unknown = || Error::Setup(format!("a gap in {part} needs a node of a later release"));
-            let extent = Extent {
-                part: Part::parse(&part).ok_or_else(unknown)?,
-                seconds: number(&start)?..number(&end)?,
-            };
+            let extent = Extent { part: Part::parse(&part).ok_or_else(unknown)?, seconds: start..end };
             let debt = Debt { server, source, source_id, is_notice };
-            Ok(Gap { debt, extent, writer: number(&writer)?, version: number(&version)? })
+            Ok(Gap { debt, extent, writer, version })
         };
-        self.rows(&sql).await?.into_iter().map(parse).collect()
+        self.select::<StoredGap>(&sql).await?.into_iter().map(parse).collect()
     }
 }

@@ -16,9 +16,8 @@ use metaflow_schema::{
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Error, PING_TIMEOUT, Store, number,
+    Error, PING_TIMEOUT, Store,
     regions::Shard,
-    row,
     topology::{LostRange, State},
 };
 use crate::runtime::remote_clock::RemoteClock;
@@ -72,7 +71,6 @@ impl Store {
 
     /// `None` if the tables do not exist.
     pub async fn fingerprint(&self) -> Result<Option<Fingerprint>, Error> {
-        let first = |rows: Vec<Vec<String>>| rows.into_iter().flatten().next();
         let topology = self.topology();
         if topology.is_mirrored() {
             // Its servers repair each other's damage.
@@ -97,14 +95,14 @@ impl Store {
             DICTIONARY.database
         );
         // The user may lack the grant, which `doctor` reports.
-        let damage = self.rows(&sql).await.ok().and_then(first).and_then(|hash| hash.parse().ok());
+        let damage = self.select_one(&sql).await.ok();
         Ok(Some(Fingerprint { id, loss, damage }))
     }
 
     /// The Unix second at which a node first used this shard's tables, which is now if none has.
     pub async fn first_use(&self) -> Result<u32, Error> {
         let sql = format!("SELECT toUInt32(if(count() > 0, min(time), now())) FROM {ID_RANGES}");
-        number(&self.rows(&sql).await?.concat().concat())
+        self.select_one(&sql).await
     }
 
     /// The Unix seconds of a shard's raw rows, which are empty without any. Fails unless a complete server
@@ -120,15 +118,15 @@ impl Store {
             |table: &&&Table| table.number != 0 && table.ttl_days.is_some() && table.name != SERIES.name;
         let ranges = TABLES.iter().filter(is_raw).map(|table| {
             format!(
-                "SELECT toUInt32(min(time)), toUInt32(max(time)) + {} FROM {} HAVING count() > 0",
+                "SELECT toUInt32(min(time)), toUInt32(toUInt32(max(time)) + {}) FROM {} HAVING count() > 0",
                 table.interval.unwrap_or(1),
                 table_name(table)
             )
         });
         let mut all: Option<Range<u32>> = None;
-        for cells in self.rows_on(url, &Vec::from_iter(ranges).join(" UNION ALL ")).await? {
-            let [start, end] = row(cells)?;
-            let (start, end): (u32, u32) = (number(&start)?, number(&end)?);
+        for (start, end) in
+            self.rows_on::<(u32, u32)>(url, &Vec::from_iter(ranges).join(" UNION ALL ")).await?
+        {
             all = Some(all.map_or(start..end, |it| it.start.min(start)..it.end.max(end)));
         }
         Ok(all.unwrap_or(0..0))

@@ -337,17 +337,16 @@ impl Store {
         let sql = format!(
             "SELECT macro, substitution FROM system.macros WHERE macro IN ('{URL_MACRO}', '{RELAY_MACRO}')"
         );
-        let macros = timeout(PROBE_TIMEOUT, client.rows(&sql)).await;
+        let macros = timeout(PROBE_TIMEOUT, client.select::<(String, String)>(&sql)).await;
         let macros = macros.map_err(|_| Error::Unknown("timed out".to_owned()))??;
-        let value =
-            |name: &str| macros.iter().find(|row| row.first().is_some_and(|it| it == name))?.get(1).cloned();
+        let value = |name: &str| macros.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
         let url = value(URL_MACRO).unwrap_or_else(|| endpoint.trim_end_matches('/').to_owned());
-        let state = match client.rows(&format!("SELECT kind, key, value, version FROM {SERVER_STATE}")).await
-        {
-            Ok(rows) => Some(State::parse(&url, rows)?),
-            Err(error) if error.is_missing_table() => None,
-            Err(error) => return Err(error),
-        };
+        let state =
+            match client.select(&format!("SELECT kind, key, value, version FROM {SERVER_STATE}")).await {
+                Ok(rows) => Some(State::parse(&url, rows)?),
+                Err(error) if error.is_missing_table() => None,
+                Err(error) => return Err(error),
+            };
         Ok(Identity { url, is_relayed: value(RELAY_MACRO).is_some(), state })
     }
 
@@ -437,9 +436,9 @@ impl Store {
             "SELECT key FROM {SERVER_RECORDS} FINAL WHERE kind = 'member' AND JSONExtractString(value, \
              'role') != 'removed'"
         );
-        match self.rows(&sql).await {
+        match self.select(&sql).await {
             Err(error) if error.is_missing_table() => Ok(Vec::new()),
-            rows => Ok(rows?.concat()),
+            urls => urls,
         }
     }
 

@@ -15,7 +15,7 @@ impl Store {
         let mut missing = Vec::new();
         for privilege in REMOTE_PRIVILEGES {
             let sql = format!("CHECK GRANT {privilege}");
-            if self.rows(&sql).await? != [["1"]] {
+            if !self.select_one::<bool>(&sql).await? {
                 missing.push(format!("GRANT {privilege} TO {writer}"));
             }
             if reader != writer && self.query(&sql, &[], INTERNAL_RESPONSE_BYTES_MAX).await? != b"1\n" {
@@ -28,12 +28,12 @@ impl Store {
     /// Why the dictionary of names cannot log in to its own server, if it cannot.
     pub async fn dictionary_login_failure(&self) -> Result<Option<String>, Error> {
         // The writer runs it, so that a rejected password can only be the dictionary's.
-        match self.rows("SELECT dictHas('flow_tag.names', (toUInt8(0), toUInt64(0)))").await {
+        match self.execute("SELECT dictHas('flow_tag.names', (toUInt8(0), toUInt64(0)))", &[]).await {
             // UNKNOWN_USER, WRONG_PASSWORD, REQUIRED_PASSWORD, IP_ADDRESS_NOT_ALLOWED, AUTHENTICATION_FAILED.
             Err(Error::Transient { code: 192..=195 | 516, message }) => {
                 Ok(Some(message.lines().next().unwrap_or_default().to_owned()))
             }
-            result => result.map(|_| None),
+            result => result.map(|()| None),
         }
     }
 }

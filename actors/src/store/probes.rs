@@ -4,10 +4,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{
-    FutureExt as _, StreamExt as _,
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
     future::{join_all, select_ok},
     stream::FuturesUnordered,
 };
+use metaflow_counting::store::Decode;
 use metaflow_query::distributed;
 use metaflow_schema::ddl::ID_RANGES;
 use tokio::{
@@ -16,9 +17,8 @@ use tokio::{
 };
 
 use super::{
-    Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store, client, number,
+    Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store,
     regions::{Shard, connection_settings},
-    row,
     topology::{Server, Topology},
 };
 
@@ -176,10 +176,10 @@ impl Store {
     }
 
     /// Runs a query on one server of any shard.
-    pub(super) async fn rows_on(&self, url: &String, sql: &str) -> Result<Vec<Vec<String>>, Error> {
+    pub(super) async fn rows_on<T: Decode>(&self, url: &String, sql: &str) -> Result<Vec<T>, Error> {
         let topology = self.topology();
         if topology.servers.get(url).is_some_and(|server| server.member.shard == topology.own) {
-            return self.at(url).client().rows(sql).await;
+            return self.at(url).client().select(sql).await;
         }
         let remote = topology.remote([url]);
         let sql = match distributed(sql, &remote) {
@@ -193,15 +193,13 @@ impl Store {
         settings.push(("receive_timeout", PROBE_TIMEOUT_MAX.as_secs().to_string()));
         let coordinator =
             topology.route(&[], None).coordinator.map_or_else(|| self.clone(), |it| self.at(&it));
-        client::parse_rows(coordinator.query(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX).await?)
+        coordinator.query_rows(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX).try_collect().await
     }
 
     /// The free and the total bytes of a server's fullest disk.
     pub async fn disk(&self, url: &String) -> Option<(u64, u64)> {
         let sql = "SELECT free_space, total_space FROM system.disks ORDER BY free_space LIMIT 1";
-        let [free, total] =
-            row(timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await.ok()?.ok()?.pop()?).ok()?;
-        number(&free).ok().zip(number(&total).ok())
+        timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await.ok()?.ok()?.pop()
     }
 
     /// Whether the server that this node reads reaches another one.
@@ -218,15 +216,16 @@ impl Store {
     /// found and a shard did not respond.
     pub async fn shard_using(&self, node_id: u16) -> Result<Option<Shard>, Error> {
         let claims = format!("SELECT node FROM {ID_RANGES} WHERE node = {node_id} LIMIT 1");
-        if !self.is_distributed() || !self.rows(&claims).await?.is_empty() {
+        if !self.is_distributed() || !self.select::<u16>(&claims).await?.is_empty() {
             return Ok(None);
         }
         let (topology, claims) = (&self.topology(), &claims);
         let lookups = topology.shards().into_iter().skip(1).map(|shard| async move {
             let unreachable = || Error::Unknown(format!("shard {shard} is unreachable"));
             let url = topology.choose(&shard).ok_or_else(unreachable)?;
-            let rows =
-                timeout(CLAIMS_TIMEOUT, self.rows_on(url, claims)).await.map_err(|_| unreachable())??;
+            let rows = timeout(CLAIMS_TIMEOUT, self.rows_on::<u16>(url, claims))
+                .await
+                .map_err(|_| unreachable())??;
             Ok((!rows.is_empty()).then(|| shard.clone()))
         });
         let results: Vec<Result<Option<Shard>, Error>> = join_all(lookups).await;

@@ -12,11 +12,11 @@ use std::{
     time::Duration,
 };
 
-use metaflow_query::rollup::within;
+use metaflow_counting::sql::within;
 use metaflow_schema::{ColumnData, Rows, Table, tables::telemetry::PUSH_KEY};
 use tokio::time::timeout;
 
-use super::{Error, Store, client, number, qualified, quoted, regions::MissingShards};
+use super::{Error, Store, qualified, quoted, regions::MissingShards};
 
 /// Rows that were pushed together have consecutive keys, so keys are looked up without these low bits.
 const POSITION_BITS: u32 = 16;
@@ -100,23 +100,20 @@ impl Store {
             );
             let rows = match self.rows_of_region(&sql).await {
                 Some(rows) => rows,
-                None => self.rows(&sql).await?,
+                None => self.select(&sql).await?,
             };
-            for cell in rows.concat() {
-                stored.insert(number(&cell)?);
-            }
+            stored.extend(rows);
         }
         Ok(stored)
     }
 
     /// `None` if no other shard can be read. A shard that fails must not stop the writes to the others.
-    async fn rows_of_region(&self, sql: &str) -> Option<Vec<Vec<String>>> {
+    async fn rows_of_region(&self, sql: &str) -> Option<Vec<u64>> {
         if self.topology().region_shards().len() == 1 {
             return None;
         }
         let body = timeout(OTHER_SHARDS_TIMEOUT, self.query_region(sql, &MissingShards::default())).await;
-        let rows =
-            body.unwrap_or_else(|_| Err(Error::Unknown("timed out".to_owned()))).and_then(client::parse_rows);
+        let rows = body.unwrap_or_else(|_| Err(Error::Unknown("timed out".to_owned())));
         rows.inspect_err(|error| tracing::warn!(%error, "failed to search other shards for retried rows"))
             .ok()
     }

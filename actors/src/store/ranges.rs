@@ -60,7 +60,7 @@ impl ClaimStore for IdRanges {
         let sql = format!("SELECT number FROM {ID_RANGES} WHERE node = {node} ORDER BY number DESC LIMIT 1");
         let mut highest = None;
         for replica in self.store.replicas() {
-            highest = numbers(&replica, &sql).await?.into_iter().max().max(highest);
+            highest = replica.select::<u32>(&sql).await?.into_iter().max().max(highest);
         }
         Ok(highest)
     }
@@ -78,7 +78,7 @@ impl ClaimStore for IdRanges {
         );
         let mut by_server = HashMap::new();
         for replica in self.store.replicas() {
-            by_server.insert(replica.server(), HashSet::from_iter(numbers(&replica, &sql).await?));
+            by_server.insert(replica.server(), HashSet::from_iter(replica.select::<u64>(&sql).await?));
         }
         let mut holders: HashSet<u64> = by_server.values().flatten().copied().collect();
         let topology = self.store.topology();
@@ -88,8 +88,4 @@ impl ClaimStore for IdRanges {
         }
         Ok(holders)
     }
-}
-
-async fn numbers<T: std::str::FromStr>(server: &Store, sql: &str) -> Result<Vec<T>, Error> {
-    server.rows(sql).await?.concat().iter().map(|cell| number(cell)).collect()
 }

@@ -12,29 +12,29 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{
-    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
-    future::join_all,
-    stream::{self, BoxStream},
-};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use metaflow_counting::store::Decode;
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed_by_table};
-use metaflow_schema::ddl::{self, RESOURCES, SHARED_NAMES};
-use metaflow_schema::tables::{
-    rollup::MANIFEST,
-    summaries::{DAYS, SUMMARIES},
+use metaflow_schema::{
+    TABLES, Table,
+    ddl::{self, RESOURCES, SHARED_NAMES},
+    tables::{
+        rollup::MANIFEST,
+        summaries::{DAYS, SUMMARIES},
+    },
 };
-use metaflow_schema::{TABLES, Table};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Error, INTERNAL_RESPONSE_BYTES_MAX, Store, client,
+    Error, INTERNAL_RESPONSE_BYTES_MAX, Store,
+    client::Body,
     probes::{PROBE_TIMEOUT, PROBE_TIMEOUT_MAX},
     topology::Route,
 };
 
 pub use super::topology::{
     Checkpoint, Condition, Debt, LostRange, Member, Origin, RepairProgress, Role, ServerStatus, State,
-    Topology,
+    StateRow, Topology,
 };
 pub use metaflow_engine::regions::Shard;
 
@@ -47,6 +47,9 @@ const CONNECTION_SETTINGS: [(&str, &str); 3] = [
     ("use_hedged_requests", "0"),
     ("handshake_timeout_ms", "5000"),
 ];
+
+/// Starts a statement with these settings on a server.
+type Fetch<T> = fn(&Store, &str, &[(&'static str, String)]) -> Body<T>;
 
 /// Collects the names of the shards that queries left out, or read incompletely. Clones share the set.
 #[derive(Debug, Clone, Default)]
@@ -70,7 +73,11 @@ impl MissingShards {
 impl Topology {
     /// A function that makes a statement read the servers of a route. This node's shard has a current copy of
     /// the resources of those in `copied`.
-    pub(super) fn rewriter(&self, route: &Route, copied: &[Shard]) -> impl Fn(&str) -> String + Sync + use<> {
+    pub(super) fn rewriter(
+        &self,
+        route: &Route,
+        copied: &[Shard],
+    ) -> impl Fn(&str) -> String + Send + Sync + use<> {
         let remote = |servers: &[String]| {
             (!servers.is_empty() && servers != route.coordinator.as_slice()).then(|| self.remote(servers))
         };
@@ -107,6 +114,14 @@ impl Store {
         self.topology().shards().len() > 1
     }
 
+    /// One server that has all rows of this node's shard, for statements that build on each other.
+    pub fn complete_server(&self) -> Result<Self, Error> {
+        let (topology, server) = (self.topology(), self.server());
+        let missing = MissingShards::default();
+        missing.extend(topology.route(std::slice::from_ref(&topology.own), server.as_ref()).missing);
+        missing.ensure_empty().map(|()| server.map_or_else(|| self.clone(), |url| self.at(&url)))
+    }
+
     /// The servers that a query would read now.
     pub(crate) fn read_servers(&self) -> Vec<String> {
         let topology = self.topology();
@@ -121,19 +136,39 @@ impl Store {
         settings: &'a [(&'static str, String)],
         missing: &'a MissingShards,
     ) -> impl Stream<Item = Result<Bytes, Error>> + Send + 'a {
-        stream::once(self.start_query(sql, settings, Topology::shards, missing)).try_flatten()
+        let fetch: Fetch<Bytes> = |server, sql, settings| server.query_stream(sql, settings).boxed();
+        stream::once(self.start_query(sql, settings, Topology::shards, missing, fetch)).try_flatten()
+    }
+
+    /// Like [`Self::query_shards`], for any number of rows.
+    pub(super) async fn rows_of_shards<T: Decode>(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        missing: &MissingShards,
+    ) -> Result<Body<T>, Error> {
+        let fetch: Fetch<T> = |server, sql, settings| server.query_rows(sql, settings, usize::MAX);
+        self.start_query(sql, settings, Topology::shards, missing, fetch).await
     }
 
     /// Like [`Self::query_shards`], for the shards of this region, and for a small result.
-    pub(super) async fn query_region(&self, sql: &str, missing: &MissingShards) -> Result<Vec<u8>, Error> {
+    pub(super) async fn query_region<T: Decode>(
+        &self,
+        sql: &str,
+        missing: &MissingShards,
+    ) -> Result<Vec<T>, Error> {
         let settings = [("wait_end_of_query", "1".to_owned())];
-        let body = self.start_query(sql, &settings, Topology::region_shards, missing).await?;
-        client::concat(body, INTERNAL_RESPONSE_BYTES_MAX).await
+        let fetch: Fetch<T> =
+            |server, sql, settings| server.query_rows(sql, settings, INTERNAL_RESPONSE_BYTES_MAX);
+        self.start_query(sql, &settings, Topology::region_shards, missing, fetch).await?.try_collect().await
     }
 
     /// A function that makes a subquery read all reachable shards. The others are added to `missing`. The
     /// statement needs [`distributed_settings`], and fails if one of its shards does not respond.
-    pub(super) fn across_shards(&self, missing: &MissingShards) -> impl Fn(&str) -> String + Sync + use<> {
+    pub(super) fn across_shards(
+        &self,
+        missing: &MissingShards,
+    ) -> impl Fn(&str) -> String + Send + Sync + use<> {
         self.across(&self.topology().shards(), missing)
     }
 
@@ -150,20 +185,25 @@ impl Store {
     }
 
     /// For a statement that runs on this node's own shard.
-    fn across(&self, shards: &[Shard], missing: &MissingShards) -> impl Fn(&str) -> String + Sync + use<> {
+    pub(super) fn across(
+        &self,
+        shards: &[Shard],
+        missing: &MissingShards,
+    ) -> impl Fn(&str) -> String + Send + Sync + use<> {
         let topology = self.topology();
         let route = topology.route(shards, self.pinned.as_ref().or_else(|| topology.choose(&topology.own)));
         missing.extend(route.missing.iter().cloned());
         topology.rewriter(&route, &[])
     }
 
-    async fn start_query(
+    async fn start_query<T: Send + 'static>(
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
         shards: fn(&Topology) -> Vec<Shard>,
         missing: &MissingShards,
-    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        fetch: Fetch<T>,
+    ) -> Result<Body<T>, Error> {
         let mut updates = self.shared.topology.subscribe();
         let mut outdated: Vec<Shard> = vec![];
         self.wait_for_probes().await;
@@ -184,11 +224,11 @@ impl Store {
             let runner = route.coordinator.as_ref().map_or_else(|| self.clone(), |url| self.at(url));
             if topology.servers.len() <= 1 {
                 missing.extend(route.missing);
-                return Ok(runner.query_stream(sql, settings).boxed());
+                return Ok(fetch(&runner, sql, settings));
             }
             let settings = [settings, &distributed_settings()].concat();
             let rewrite = topology.rewriter(&route, &self.shared.resource_copies.current(Instant::now()));
-            let mut body = runner.query_stream(&rewrite(sql), &settings).boxed();
+            let mut body = fetch(&runner, &rewrite(sql), &settings);
             let involved = || route.servers.iter().chain(&route.coordinator);
             let has_detour = |now: &Arc<Topology>| {
                 let other = plan(now);
@@ -235,14 +275,16 @@ impl Store {
         }
         let topology = self.topology();
         let databases = ddl::databases().join("', '");
-        let sql =
-            format!("SELECT database, table, name FROM system.columns WHERE database IN ('{databases}')");
+        let sql = format!(
+            "SELECT concat(database, '.', table, '.', name) FROM system.columns \
+             WHERE database IN ('{databases}')"
+        );
         let (topology, sql) = (&topology, &sql);
         let checks = route.servers.iter().map(|url| async move {
             let shard =
                 Some(&topology.servers.get(url)?.member.shard).filter(|shard| **shard != topology.own)?;
-            let rows = timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await.ok()?.ok()?;
-            let stored = BTreeSet::from_iter(rows.iter().map(|cells| cells.join(".")));
+            let rows = timeout(PROBE_TIMEOUT, self.rows_on::<String>(url, sql)).await.ok()?.ok()?;
+            let stored = BTreeSet::from_iter(rows);
             let is_current = |table: &&Table| {
                 let has = |name: &str| stored.contains(&[table.database, table.name, name].join("."));
                 table.columns().iter().all(|column| has(&column.name))

@@ -407,9 +407,8 @@ impl Store {
             metaflow_schema::ddl::databases().join("', '")
         );
         let (mut hash, mut extents) = (0, Vec::new());
-        for cells in self.at(url).rows(&sql).await? {
-            let [name, start, part_hash] = row(cells)?;
-            hash ^= number::<u64>(&part_hash)?;
+        for (name, start, part_hash) in self.at(url).select::<(String, u32, u64)>(&sql).await? {
+            hash ^= part_hash;
             let tags = [
                 (RETENTION, Part::Retention),
                 (DROPPED, Part::Retention),
@@ -418,7 +417,7 @@ impl Store {
             ];
             extents.extend(tags.into_iter().filter(|(table, _)| *table == name).map(|(_, part)| part.into()));
             let table = TABLES.into_iter().find(|it| format!("{}.{}", it.database, it.name) == name);
-            extents.extend(table.zip(number(&start).ok()).and_then(|(table, start)| extent_of(table, start)));
+            extents.extend(table.and_then(|table| extent_of(table, start)));
         }
         let topology = self.topology();
         let other = topology

@@ -17,11 +17,13 @@ use tokio::time::Instant;
 use super::{
     Error, INTERNAL_RESPONSE_BYTES_MAX, Store, client,
     gaps::Part,
-    number, quoted,
+    quoted,
     regions::{MissingShards, Shard, distributed_settings},
 };
-use crate::metadata::overrides::{self, Overrides};
-use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
+use crate::metadata::{
+    overrides::{self, Overrides},
+    resources::{DiscoveryInfo, Key, Resource},
+};
 
 /// The columns in the order of [`row`], with the version last.
 const COLUMNS: &str =
@@ -95,11 +97,9 @@ impl Store {
                 "SELECT key, name {stored} AND hasAny([name, key, attributes['id']], [{}])",
                 hosts.join(",")
             );
-            for row in self.rows(&sql).await? {
-                if let [key, name] = &row[..] {
-                    let tags = overrides::attributes(all, name, key).into_iter().collect();
-                    by_tags.entry(tags).or_default().push(quoted(key));
-                }
+            for (key, name) in self.select::<(String, String)>(&sql).await? {
+                let tags = overrides::attributes(all, &name, &key).into_iter().collect();
+                by_tags.entry(tags).or_default().push(quoted(&key));
             }
         }
         for (tags, keys) in by_tags {
@@ -166,15 +166,15 @@ impl Store {
             "FROM {theirs} WHERE version >= {since} AND {identity} GLOBAL NOT IN \
              (SELECT {identity} FROM {RESOURCES} WHERE version >= {since})"
         );
-        let lowest = self.rows(&format!("SELECT version {lacking} ORDER BY version LIMIT 1")).await?;
-        let Some(lowest) = lowest.concat().pop() else { return Ok(None) };
+        let sql = format!("SELECT version {lacking} ORDER BY version LIMIT 1");
+        let Some(lowest) = self.select::<u64>(&sql).await?.pop() else { return Ok(None) };
         let mut settings = distributed_settings();
         settings.push(("async_insert", "0".to_owned()));
         let sql = format!("INSERT INTO {RESOURCES} ({COLUMNS}) SELECT {COLUMNS} {lacking}");
         let (sql, settings) = (&sql, &settings);
         self.mirrored(Part::Resources.into(), |server| async move { server.execute(sql, settings).await })
             .await?;
-        number(&lowest).map(Some)
+        Ok(Some(lowest))
     }
 
     /// Records which names are shared by several resources of any region, for those stored with this version
@@ -198,9 +198,7 @@ impl Store {
 
     /// ClickHouse's current Unix time, in seconds.
     pub async fn seconds(&self) -> Result<u32, Error> {
-        let rows = self.rows("SELECT toUnixTimestamp(now())").await?;
-        let seconds = rows.first().and_then(|row| row.first()?.parse().ok());
-        seconds.ok_or_else(|| Error::Unknown("ClickHouse did not return its current time".to_owned()))
+        self.select_one("SELECT toUnixTimestamp(now())").await
     }
 
     /// Which of these IDs are no longer in the dictionary table of any shard of this region.
@@ -209,12 +207,13 @@ impl Store {
             return Ok(Vec::new());
         }
         let pairs: Vec<String> = ids.iter().map(|(kind, id)| format!("({},{id})", *kind as u8)).collect();
-        let sql =
-            format!("SELECT kind, id FROM flow_tag.dictionary WHERE (kind, id) IN ({})", pairs.join(","));
+        let sql = format!(
+            "SELECT kind, toUInt32(id) FROM flow_tag.dictionary WHERE (kind, id) IN ({})",
+            pairs.join(",")
+        );
         let sql = self.across_whole_region(&sql)?;
-        let there: HashSet<Vec<String>> = self.rows(&sql).await?.into_iter().collect();
-        let is_gone =
-            |(kind, id): &&(Kind, u32)| !there.contains(&vec![(*kind as u8).to_string(), id.to_string()]);
+        let there: HashSet<(u8, u32)> = self.select::<(u8, u32)>(&sql).await?.into_iter().collect();
+        let is_gone = |(kind, id): &&(Kind, u32)| !there.contains(&(*kind as u8, *id));
         Ok(ids.iter().filter(is_gone).copied().collect())
     }
 
@@ -223,8 +222,8 @@ impl Store {
     pub async fn delete_expired(&self, epoch: u32, version: u64) -> Result<(), Error> {
         let row_days = self.row_days_max().await?;
         let (dictionary, over) = ("flow_tag.dictionary", epochs::expired_condition(epoch, row_days));
-        let count = self.rows(&format!("SELECT count() FROM {dictionary} WHERE {over}")).await?;
-        if count.first().and_then(|row| row.first()).is_some_and(|count| count != "0") {
+        let count: u64 = self.select_one(&format!("SELECT count() FROM {dictionary} WHERE {over}")).await?;
+        if count > 0 {
             self.delete(dictionary, &over).await?;
         }
         let passing = epochs::collectable_kinds();
@@ -236,14 +235,12 @@ impl Store {
             epochs::deleted_days(row_days)
         );
         for _ in 0..DELETE_STATEMENTS_MAX {
-            let keys = self.rows(&ended).await?;
+            let keys: Vec<(u8, String)> = self.select(&ended).await?;
             if keys.is_empty() {
                 break;
             }
-            let keys: Vec<String> = keys
-                .iter()
-                .filter_map(|key| Some(format!("({},unhex('{}'))", key.first()?, key.get(1)?)))
-                .collect();
+            let keys: Vec<String> =
+                keys.iter().map(|(kind, key)| format!("({kind},unhex('{key}'))")).collect();
             self.delete(RESOURCES, &format!("(kind, key) IN ({})", keys.join(","))).await?;
         }
         Ok(())

@@ -6,14 +6,16 @@
 //! other shards of its region, so that their absence shortens nothing.
 
 use futures::future::join_all;
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     TABLES, Table,
     ddl::{self, RETENTION},
     retention::{DAYS_MAX, Retention, Signal},
 };
+use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::{Error, Store, gaps::Part, number, probes::PROBE_TIMEOUT, qualified, quoted, row};
+use super::{Error, Store, gaps::Part, probes::PROBE_TIMEOUT, qualified, quoted};
 
 /// A node's settings are forgotten when it has not recorded them for this long.
 pub const SETTING_DAYS: u32 = 7;
@@ -28,6 +30,15 @@ pub struct AppliedRetention {
     pub overridden: Vec<(Signal, u32, u16)>,
     /// Tables with a TTL expression that an operator wrote, which is left as it is.
     pub custom: Vec<&'static str>,
+}
+
+/// A node's latest setting for a signal.
+#[derive(Row, Deserialize)]
+struct Setting {
+    node: u16,
+    signal: String,
+    latest_days: u32,
+    latest_version: u64,
 }
 
 impl Store {
@@ -62,18 +73,16 @@ impl Store {
     /// absent nodes by itself: after an outage, another one may have been up for much longer.
     async fn settings_of_siblings(&self) -> Vec<String> {
         let sql = &format!(
-            "SELECT node, signal, argMax(days, version), max(version) FROM {RETENTION} GROUP BY node, signal \
-             HAVING argMax(days, version) > 0"
+            "SELECT node, signal, argMax(days, version) AS latest_days, max(version) AS latest_version \
+             FROM {RETENTION} GROUP BY node, signal HAVING latest_days > 0"
         );
-        let tuple = |cells| {
-            let [node, signal, days, version] = row(cells)?;
-            let (node, days, version): (u16, u32, u64) = (number(&node)?, number(&days)?, number(&version)?);
-            Ok(format!("({node}, {}, {days}, {version})", quoted(&signal)))
+        let tuple = |Setting { node, signal, latest_days, latest_version }| {
+            format!("({node}, {}, {latest_days}, {latest_version})", quoted(&signal))
         };
         let read = async |url: &String| {
-            let rows = timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await;
+            let rows = timeout(PROBE_TIMEOUT, self.rows_on::<Setting>(url, sql)).await;
             let rows = rows.map_err(|_| Error::Unknown("timed out".to_owned()))??;
-            rows.into_iter().map(tuple).collect::<Result<Vec<_>, Error>>()
+            Ok::<_, Error>(Vec::from_iter(rows.into_iter().map(tuple)))
         };
         let (topology, mut tuples) = (self.topology(), vec![]);
         let shards = topology.region_shards();
@@ -93,10 +102,9 @@ impl Store {
     pub async fn recorded_retention(&self) -> Result<Vec<(Signal, u32, u16)>, Error> {
         let sql = format!("SELECT signal, max(days), argMax(node, days) FROM {RETENTION} FINAL GROUP BY 1");
         let mut longest = vec![];
-        for cells in self.rows(&sql).await? {
-            let [name, days, node] = row(cells)?;
+        for (name, days, node) in self.select::<(String, u32, u16)>(&sql).await? {
             if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name) {
-                longest.push((signal, number::<u32>(&days)?.min(DAYS_MAX), number(&node)?));
+                longest.push((signal, days.min(DAYS_MAX), node));
             }
         }
         Ok(longest)
@@ -147,30 +155,24 @@ impl Store {
     /// For how many days rows may exist: the longest setting, or the age of the oldest partition. Rows
     /// outlive their setting until ClickHouse has applied a shorter one, and under a custom TTL.
     pub(super) async fn row_days_max(&self) -> Result<u32, Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
+        let names: Vec<_> = expiring_tables().map(|(name, _)| quoted(&name)).collect();
         let sql = format!(
             "SELECT max(days) FROM (SELECT toInt64(days) AS days FROM {RETENTION} FINAL UNION ALL \
              SELECT intDiv(toInt64(toUnixTimestamp(now())) - toInt64OrZero(partition_id), 86400) \
              FROM system.parts WHERE active AND rows > 0 AND {SYSTEM_NAME} IN ({}))",
             names.join(", ")
         );
-        let [days] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
-        Ok(u32::try_from(number::<i64>(&days)?).unwrap_or(0))
-    }
-
-    /// The tables whose rows expire, each with its [`qualified`] name.
-    pub(super) fn expiring_tables(&self) -> impl Iterator<Item = (String, &'static Table)> {
-        TABLES.into_iter().filter(|it| it.ttl_days.is_some()).map(|table| (qualified(table), table))
+        Ok(u32::try_from(self.select_one::<i64>(&sql).await?).unwrap_or(0))
     }
 
     /// The [`qualified`] name and the engine definition of each table whose rows expire.
     pub(super) async fn definitions(&self) -> Result<Vec<(String, String)>, Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
+        let names: Vec<_> = expiring_tables().map(|(name, _)| quoted(&name)).collect();
         let sql = format!(
             "SELECT {SYSTEM_NAME} AS full_name, engine_full FROM system.tables WHERE full_name IN ({})",
             names.join(", ")
         );
-        self.rows(&sql).await?.into_iter().map(|it| row(it).map(|[name, engine]| (name, engine))).collect()
+        self.select(&sql).await
     }
 
     async fn record_settings(&self, rows: &str) -> Result<(), Error> {
@@ -196,4 +198,9 @@ pub(super) const SYSTEM_NAME: &str = "concat(database, '.`', table, '`')";
 fn ttl_days(definition: &str) -> Option<u32> {
     let (days, rest) = definition.split_once(TTL_PREFIX)?.1.split_once(')')?;
     days.parse().ok().filter(|_| rest.starts_with(" SETTINGS "))
+}
+
+/// The tables whose rows expire, each with its [`qualified`] name.
+pub(super) fn expiring_tables() -> impl Iterator<Item = (String, &'static Table)> {
+    TABLES.into_iter().filter(|it| it.ttl_days.is_some()).map(|table| (qualified(table), table))
 }

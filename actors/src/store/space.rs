@@ -8,18 +8,19 @@
 
 use std::collections::HashMap;
 
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     Table,
     ddl::{DROPPED, dropped_key},
     retention::{KEPT_SECONDS, Retention},
 };
+use serde::Deserialize;
 
 use super::{
     Error, Store,
     gaps::{Part, partition_around},
-    number, qualified,
-    retention::SYSTEM_NAME,
-    row,
+    qualified,
+    retention::{SYSTEM_NAME, expiring_tables},
 };
 
 /// The reserve is at most this fraction of a disk. The WAL stops at half of that.
@@ -57,6 +58,25 @@ struct Usage {
     free: u64,
     reserve: u64,
     stored: u64,
+}
+
+/// A row of `system.disks`, with the server's time.
+#[derive(Row, Deserialize)]
+struct Disk {
+    name: String,
+    total_space: u64,
+    free_space: u64,
+    second: u32,
+}
+
+/// The parts of a partition on one disk.
+#[derive(Row, Deserialize)]
+struct Parts {
+    disk_name: String,
+    full_name: String,
+    start: u32,
+    active_rows: u64,
+    size: u64,
 }
 
 impl Allowances {
@@ -98,8 +118,7 @@ impl Store {
     /// The most that [`Self::shortage`] keeps free on the largest disk of a server, in bytes.
     pub async fn keep_free_max(&self) -> Result<u64, Error> {
         let sql = format!("SELECT intDiv(max(total_space), {RESERVE_DIVISOR}) FROM system.disks");
-        let [bytes] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
-        number(&bytes)
+        self.select_one(&sql).await
     }
 
     async fn own_shortage(
@@ -112,23 +131,23 @@ impl Store {
         // Listed before the space is measured: if another node drops one in between, it is chosen here too,
         // instead of a further one.
         let partitions = self.partitions().await?;
-        let disks = "SELECT name, total_space, free_space, toUnixTimestamp(now()) FROM system.disks";
+        let disks = "SELECT name, total_space, free_space, toUInt32(now()) AS second FROM system.disks";
         let mut all = Shortage::default();
-        for disk in self.rows(disks).await? {
-            let [name, total, free, now] = row(disk)?;
+        for Disk { name, total_space: total, free_space: free, second: now } in
+            self.select::<Disk>(disks).await?
+        {
             let on_disk: Vec<_> =
                 partitions.iter().filter(|(disk, _)| *disk == name).map(|(_, it)| it.clone()).collect();
             // Other users of the server may have disks of their own.
             if on_disk.is_empty() {
                 continue;
             }
-            let (total, free): (u64, u64) = (number(&total)?, number(&free)?);
+
             let reserve = keep_free.min(total / RESERVE_DIVISOR);
             let stored = on_disk.iter().map(|partition| partition.bytes).sum::<u64>() + wal_bytes;
             let needed = reserve.saturating_sub(free);
             if allowances.is_exceeded((self.server(), name), Usage { total, free, reserve, stored }) {
-                let Shortage { partitions, missing_bytes, .. } =
-                    choose(on_disk, needed, number(&now)?, retention);
+                let Shortage { partitions, missing_bytes, .. } = choose(on_disk, needed, now, retention);
                 all.partitions.extend(partitions);
                 all.missing_bytes += missing_bytes;
             } else {
@@ -159,19 +178,21 @@ impl Store {
 
     /// All partitions with their disks. One without rows has been dropped, but its files still exist.
     pub(super) async fn partitions(&self) -> Result<Vec<(String, StoredPartition)>, Error> {
-        let tables: Vec<_> = self.expiring_tables().collect();
+        let tables: Vec<_> = expiring_tables().collect();
         let names: Vec<_> = tables.iter().map(|(name, _)| super::quoted(name)).collect();
         // The ID of a time partition is its first second.
         let sql = format!(
-            "SELECT disk_name, {SYSTEM_NAME} AS full_name, partition_id, sumIf(rows, active), \
-             sum(bytes_on_disk) FROM system.parts WHERE full_name IN ({}) GROUP BY 1, 2, 3",
+            "SELECT disk_name, {SYSTEM_NAME} AS full_name, toUInt32OrZero(partition_id) AS start, \
+             sumIf(rows, active) AS active_rows, sum(bytes_on_disk) AS size FROM system.parts \
+             WHERE full_name IN ({}) GROUP BY 1, 2, 3",
             names.join(", ")
         );
         let mut partitions = Vec::new();
-        for found in self.rows(&sql).await? {
-            let [disk, name, start, rows, bytes] = row(found)?;
+        for Parts { disk_name: disk, full_name: name, start, active_rows: rows, size: bytes } in
+            self.select::<Parts>(&sql).await?
+        {
             let Some(&(_, table)) = tables.iter().find(|(known, _)| *known == name) else { continue };
-            let (start, rows, bytes) = (number(&start)?, number(&rows)?, number(&bytes)?);
+
             partitions.push((disk, StoredPartition { table, start, rows, bytes }));
         }
         Ok(partitions)

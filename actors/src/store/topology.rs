@@ -22,7 +22,7 @@ use tokio::time::Instant;
 pub(super) use history::{Census, DELETIONS_RUN, Partitions};
 pub use history::{Checkpoint, LostRange};
 pub(super) use state::record;
-pub use state::{Debt, Member, Origin, RepairProgress, Role, State};
+pub use state::{Debt, Member, Origin, RepairProgress, Role, State, StateRow};
 
 /// A node acts on a server's state for this long after it requested it. Repairs rely on that; see
 /// [`SETTLE_TIME`].

@@ -2,15 +2,18 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
-use metaflow_actors::querier::{self, Querier, QueryBackend};
-use metaflow_actors::runtime::memory::Budget;
-use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
-use metaflow_actors::runtime::supervisor::Supervisor;
-use metaflow_actors::store::{RollupJob, RollupRound, Store};
+use metaflow_actors::{
+    querier::{self, Querier, QueryBackend},
+    runtime::{
+        memory::Budget,
+        rows::{BatchId, Labeled, Outcome, Report, Rows},
+        supervisor::Supervisor,
+    },
+    store::{RollupJob, RollupRound, Store},
+};
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
 use metaflow_query::{Compiled, Request, Statement, StoreView, compile_with, view::window_end};
-use metaflow_schema::retention::Retention;
-use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
+use metaflow_schema::{ColumnData, Table, retention::Retention, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
@@ -91,17 +94,8 @@ pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64
 
 /// Computes all minutes before `until`, decides on those that follow, and returns the last round.
 pub(crate) async fn roll_up(store: &Store, until: u32) -> RollupRound {
-    finish(store, || RollupJob::new(store.clone()), until).await
-}
-
-/// Like [`roll_up`], as on a fleet so large that the job prefers per-minute rows.
-pub(crate) async fn roll_up_large(store: &Store, until: u32) -> RollupRound {
-    finish(store, || RollupJob::new(store.clone()).with_second_rows_max(0), until).await
-}
-
-async fn finish(store: &Store, job: impl Fn() -> RollupJob, until: u32) -> RollupRound {
     loop {
-        let round = job().run(until).await.unwrap();
+        let round = RollupJob::new(store.clone()).run(until).await.unwrap();
         if !round.has_backlog {
             store.decide_open_minutes(until).await.unwrap();
             return round;

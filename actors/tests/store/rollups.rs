@@ -16,8 +16,10 @@ use metaflow_schema::{
 };
 use metaflow_testkit::until;
 
-use crate::decoding::rows;
-use crate::kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large};
+use crate::{
+    decoding::rows,
+    kit::{self, NEW_YEAR, query_result, roll_up},
+};
 
 /// Three hours of traffic end ten minutes before the queries.
 const START: u32 = NEW_YEAR - 11_400;
@@ -230,7 +232,7 @@ async fn a_large_fleet_compares_its_sides_by_the_per_minute_rows() {
         cell(&store, &sql).await;
     }
     let before = kit::rows_read(&store).await;
-    RollupJob::new(store.clone()).with_second_rows_max(0).run(START + 60).await.unwrap();
+    RollupJob::new(store.clone()).run(START + 60).await.unwrap();
     // Both passes over the per-second rows only count them.
     assert_eq!((kit::rows_read(&store).await - before) / ROWS, 2);
     let raw = "SELECT Sum(request) FROM application.1s WHERE server_key > 0";
@@ -256,7 +258,7 @@ async fn per_second_rows_count_where_the_per_minute_rows_have_other_links() {
             let table = format!("flow_metrics.`application_map.{interval}`");
             cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES {rows}")).await;
         }
-        roll_up_large(&store, UNTIL).await;
+        roll_up(&store, UNTIL).await;
         let raw = format!("SELECT Sum(request) FROM application.1s WHERE server_key > 0 AND time = {time}");
         assert_eq!(query_result(&store, &raw).await, [["7"]], "{name}");
     }
@@ -275,7 +277,7 @@ async fn a_timeout_that_only_per_second_rows_have_keeps_the_late_response_from_c
             let table = format!("flow_metrics.`application_map.{interval}`");
             cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES (70, 5, 1, {row})")).await;
         }
-        roll_up_large(&store, START + until).await;
+        roll_up(&store, START + until).await;
     }
     let range = format!("time >= {START} AND time < {START} + 480");
     let raw = format!("SELECT Sum(request) FROM application_map.1s WHERE {range} AND pid_0 = 0");

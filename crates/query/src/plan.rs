@@ -30,6 +30,7 @@ mod stored_counts;
 mod tag;
 mod value;
 
+use metaflow_counting::rules::Side;
 use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric, rollup::Rollup};
 
 use budget::Budget;
@@ -43,7 +44,6 @@ use crate::{
     clock::Clock,
     render::{
         Registry, Sql,
-        counting::Side,
         select::{self, Ordering, Output, Plan},
     },
     selection::{Column, Order, Predicate, Selection},

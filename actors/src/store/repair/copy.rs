@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
-use metaflow_query::rollup::{table_name, within};
+use metaflow_counting::{
+    sql::{table_name, within},
+    store::{Decode, Row},
+};
 use metaflow_schema::{
     TABLES, Table,
     ddl::{self, DROPPED, ID_RANGES, RESOURCES, RETENTION},
@@ -16,14 +19,17 @@ use metaflow_schema::{
         telemetry::PUSH_KEY,
     },
 };
+use serde::Deserialize;
 
-use crate::runtime::rows::BatchId;
-use crate::store::{
-    Error, Extent, Store, StoreAccess as _, client, fence,
-    gaps::{Part, partition_around},
-    number, qualified,
-    regions::{distributed_settings, owned},
-    row, tuples,
+use crate::{
+    runtime::rows::BatchId,
+    store::{
+        Error, Extent, Store, StoreAccess as _, client, fence,
+        gaps::{Part, partition_around},
+        qualified,
+        regions::{distributed_settings, owned},
+        tuples,
+    },
 };
 
 /// A partition of samples is copied by one statement. A server that stops responding ends it much earlier.
@@ -51,10 +57,17 @@ const SETTINGS: [(&str, &str); 9] = [
 ];
 
 /// The rows of a table that are stored together or not at all.
+#[derive(Row, Deserialize)]
 struct Unit {
-    id: BatchId,
-    rows: u64,
-    seconds: Range<u32>,
+    /// See [`Source::key`].
+    #[serde(rename = "a")]
+    agent_id: u32,
+    #[serde(rename = "b")]
+    seq: u64,
+    size: u64,
+    /// The Unix seconds of its first and its last row.
+    earliest: u32,
+    latest: u32,
 }
 
 /// Where units are copied from.
@@ -99,10 +112,9 @@ impl Store {
                 // Read first, so that it claims no more than is copied.
                 let columns = Vec::from_iter(PROGRESS.columns().iter().map(|it| it.name.as_str()));
                 let sql = format!("SELECT {} FROM {} FINAL", columns.join(", "), table_name(&PROGRESS));
-                let progress = self.at(from).rows(&sql).await?;
+                let progress = self.at(from).execute_within(&sql, &[], client::QUERY_TIMEOUT).await?;
                 self.copy_rollups(from, seconds.end > 0).await?;
-                self.insert_lines(&PROGRESS, progress.iter().map(|cells| cells.join("\t") + "\n").collect())
-                    .await
+                self.insert_lines(&PROGRESS, &String::from_utf8_lossy(&progress)).await
             }
             Part::Notice => Ok(()),
         }
@@ -137,14 +149,14 @@ impl Store {
                 latest(&self.theirs(from, &table_name(&MANIFEST))),
                 latest(&table_name(&MANIFEST)),
             );
-            let windows = self.select(&sql).await?;
+            let windows = self.select_from_both::<(u32, u32, u64)>(&sql).await?;
             let (mut days, is_last) =
                 (BTreeMap::<(u32, u32), Vec<BatchId>>::new(), windows.len() < LISTED_MAX);
-            for cells in windows {
-                let [time, width, generation] = row(cells)?;
-                after = number(&time)?;
-                let window = BatchId { agent_id: after, seq: number(&generation)? };
-                days.entry((after / 86_400, number(&width)?)).or_default().push(window);
+            for (time, width, generation) in windows {
+                after = time;
+                days.entry((time / 86_400, width))
+                    .or_default()
+                    .push(BatchId { agent_id: time, seq: generation });
             }
             for ((_, width), windows) in days {
                 self.copy_windows(from, width, &windows).await?;
@@ -184,7 +196,7 @@ impl Store {
             let mut rest = units.as_slice();
             while !rest.is_empty() {
                 let totals = rest.iter().take(CHUNK_UNITS_MAX).scan(0, |total, unit| {
-                    *total += unit.rows;
+                    *total += unit.size;
                     Some(*total)
                 });
                 let (chunk, later) =
@@ -192,7 +204,7 @@ impl Store {
                 match self.copy_chunk(source, chunk).await {
                     Ok(()) => rest = later,
                     Err(Error::Transient { code: OUT_OF_MEMORY, .. }) if chunk.len() > 1 => {
-                        rows_max = chunk.iter().map(|unit| unit.rows).sum::<u64>() / 2;
+                        rows_max = chunk.iter().map(|unit| unit.size).sum::<u64>() / 2;
                     }
                     Err(error) => return Err(error),
                 }
@@ -217,16 +229,7 @@ impl Store {
             self.theirs(url, &table_name(table)),
             table_name(table),
         );
-        let parse = |cells| {
-            let [agent_id, seq, rows, earliest, latest] = row(cells)?;
-            let id = BatchId { agent_id: number(&agent_id)?, seq: number(&seq)? };
-            Ok(Unit {
-                id,
-                rows: number(&rows)?,
-                seconds: number(&earliest)?..number::<u32>(&latest)?.saturating_add(1),
-            })
-        };
-        self.select(&sql).await?.into_iter().map(parse).collect()
+        self.select_from_both(&sql).await
     }
 
     async fn copy_chunk(
@@ -234,10 +237,11 @@ impl Store {
         Source { url, table, key, .. }: &Source<'_>,
         units: &[Unit],
     ) -> Result<(), Error> {
-        let start = units.iter().map(|unit| unit.seconds.start).min().unwrap_or(0);
-        let seconds = start..units.iter().map(|unit| unit.seconds.end).max().unwrap_or(0);
+        let start = units.iter().map(|unit| unit.earliest).min().unwrap_or(0);
+        let seconds = start..units.iter().map(|unit| unit.latest.saturating_add(1)).max().unwrap_or(0);
         let (partition, key) = (table.partition.of(start), key.join(", "));
-        let mut ids: Vec<_> = units.iter().map(|unit| unit.id).collect();
+        let mut ids: Vec<_> =
+            units.iter().map(|unit| BatchId { agent_id: unit.agent_id, seq: unit.seq }).collect();
         let token = self.claim(table, partition, &ids).await?;
         let sql = format!(
             "SELECT DISTINCT {key} FROM {} WHERE {} AND ({key}) IN ({})",
@@ -245,9 +249,8 @@ impl Store {
             within(&partition_around(table, start)),
             tuples(&ids)
         );
-        for cells in self.select(&sql).await? {
-            let [agent_id, seq] = row(cells)?;
-            let stored = BatchId { agent_id: number(&agent_id)?, seq: number(&seq)? };
+        for (agent_id, seq) in self.select_from_both::<(u32, u64)>(&sql).await? {
+            let stored = BatchId { agent_id, seq };
             ids.retain(|id| *id != stored);
         }
         if ids.is_empty() {
@@ -313,8 +316,9 @@ impl Store {
         self.execute_within(sql, &settings, COPY_TIMEOUT).await.map(drop)
     }
 
-    async fn select(&self, sql: &str) -> Result<Vec<Vec<String>>, Error> {
+    /// Runs a query that may read both servers.
+    async fn select_from_both<T: Decode>(&self, sql: &str) -> Result<Vec<T>, Error> {
         let settings = [distributed_settings(), owned(&SETTINGS)].concat();
-        client::parse_rows(self.execute_within(sql, &settings, COPY_TIMEOUT).await?)
+        self.select_within(sql, &settings, COPY_TIMEOUT).await
     }
 }

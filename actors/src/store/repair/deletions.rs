@@ -9,7 +9,7 @@ use metaflow_schema::ddl::{DELETED_KEYS, SERVER_RECORDS};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
-    Error, Store, number, row,
+    Error, Store,
     topology::{DELETIONS_RUN, record},
 };
 
@@ -63,8 +63,8 @@ impl Store {
     }
 
     pub(in crate::store) async fn deletions(&self) -> Result<BTreeSet<u64>, Error> {
-        let sql = format!("SELECT key FROM {SERVER_RECORDS} WHERE kind = 'deletion'");
-        self.rows(&sql).await?.concat().iter().map(|id| number(id)).collect()
+        let sql = format!("SELECT toUInt64(key) FROM {SERVER_RECORDS} WHERE kind = 'deletion'");
+        Ok(self.select::<u64>(&sql).await?.into_iter().collect())
     }
 
     pub(in crate::store) async fn recorded_deletion(&self, id: u64) -> Result<RecordedDeletion, Error> {
@@ -72,10 +72,10 @@ impl Store {
             "SELECT value, version, version > (toUInt64(now()) - {KEYS_SECONDS}) * 1000 \
              FROM {SERVER_RECORDS} WHERE kind = 'deletion' AND key = '{id}'"
         );
-        let [value, version, has_keys] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        let (value, time_ms, has_keys): (String, u64, bool) = self.select_one(&sql).await?;
         let statements = serde_json::from_str(&value)
             .map_err(|error| Error::Unknown(format!("a server has an invalid deletion: {error}")))?;
-        Ok(RecordedDeletion { statements, time_ms: number(&version)?, has_keys: has_keys == "1" })
+        Ok(RecordedDeletion { statements, time_ms, has_keys })
     }
 
     /// Runs and records a deletion whose keys this server has been given.

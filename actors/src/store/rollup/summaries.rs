@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use futures::TryStreamExt as _;
 use metaflow_query::summaries::{differing_hours, insert};
 use metaflow_schema::{
     retention::Retention,
@@ -15,8 +16,10 @@ use metaflow_schema::{
     },
 };
 
-use super::{Error, STATEMENT_TIMEOUT, Store, client, limits, number, qualified, row, timed_out};
-use crate::store::{INTERNAL_RESPONSE_BYTES_MAX, quoted, retention::SYSTEM_NAME};
+use super::session::{STATEMENT_TIMEOUT, limits};
+use crate::store::{
+    Error, INTERNAL_RESPONSE_BYTES_MAX, Store, client::timed_out, qualified, quoted, retention::SYSTEM_NAME,
+};
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY: i64 = 86_400;
@@ -61,9 +64,8 @@ impl Store {
             retention.first_second(&SAMPLES, now),
             now - DAY - CLOSE_DELAY_SECONDS,
         );
-        let Some(cells) = self.rows(&due).await?.pop() else { return Ok(false) };
-        let [day, state] = row(cells)?;
-        let (day, state): (i64, u64) = (number(&day)?, number(&state)?);
+        let Some((day, state)) = self.select::<(u32, u64)>(&due).await?.pop() else { return Ok(false) };
+        let day = i64::from(day);
         let day_ms = day * 1_000..(day + DAY) * 1_000;
         let hours = self.read_hours(&differing_hours(&samples, &summaries, &day_ms)).await?;
         // Summaries only ever grow, so a day that has lost samples is read from those that remain.
@@ -84,18 +86,10 @@ impl Store {
     }
 
     async fn read_hours(&self, sql: &str) -> Result<Vec<Hour>, Error> {
-        let settings = limits();
-        let body = client::concat(self.query_stream(sql, &settings), INTERNAL_RESPONSE_BYTES_MAX);
-        let body = tokio::time::timeout(STATEMENT_TIMEOUT, body).await.map_err(|_| timed_out())??;
-        let hour = |line: &str| {
-            let [start_ms, stored, summarized] = row(line.split('\t').map(str::to_owned).collect())?;
-            Ok(Hour {
-                start_ms: number(&start_ms)?,
-                stored: number(&stored)?,
-                summarized: number(&summarized)?,
-            })
-        };
-        String::from_utf8_lossy(&body).lines().map(hour).collect()
+        let rows = self.query_rows::<(i64, u64, u64)>(sql, &limits(), INTERNAL_RESPONSE_BYTES_MAX);
+        let hours = rows.map_ok(|(start_ms, stored, summarized)| Hour { start_ms, stored, summarized });
+        let hours = tokio::time::timeout(STATEMENT_TIMEOUT, hours.try_collect()).await;
+        hours.map_err(|_| timed_out(STATEMENT_TIMEOUT))?
     }
 }
 

@@ -3,40 +3,31 @@
 //! This process knows of its own changes. [`Store::follow_view`] looks for those of other nodes.
 
 use std::{
-    collections::BTreeMap,
     convert::Infallible,
-    ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
-use metaflow_query::{
-    StoreView,
-    rollup::{Findings, Progress, table_name},
-    view::{Contents, Fact},
-};
-use metaflow_schema::{
-    ddl::DROPPED,
-    tables::rollup::{MANIFEST, PROGRESS},
+use metaflow_counting::{
+    job::{
+        progress,
+        view::{Reader, marks},
+    },
+    view::{Progress, StoreView},
 };
 use tokio::{
     sync::{Mutex, watch},
     time::{sleep, timeout},
 };
 
-use super::{Error, HOUR, MissingShards, Store, number, row};
+use super::session::Session;
+use crate::store::Store;
 
 /// Enough to find out that a region is unreachable.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// A busy store may take longer than a reader waits.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const DAY: u32 = 24 * HOUR;
-/// The periods whose findings one statement reads.
-const PERIODS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct SharedView {
@@ -52,17 +43,7 @@ pub(super) struct SharedView {
 struct Reading {
     /// The number of changes until then, and the shards that were missing.
     as_of: Option<(u64, Vec<String>)>,
-    /// By the start of their period.
-    periods: BTreeMap<u32, Period>,
-}
-
-/// An hour or a day with published minutes.
-#[derive(Debug)]
-struct Period {
-    end: u32,
-    /// Changes with each publication of one of them.
-    digest: u64,
-    findings: Arc<Findings>,
+    reader: Reader,
 }
 
 impl Store {
@@ -88,25 +69,26 @@ impl Store {
         self.updated_view().await
     }
 
+    /// How far the rollups reach, or `None` if the job has never run in one of the regions. If the store does
+    /// not respond, this is the last known value.
+    pub async fn rollup_progress(&self) -> Option<Progress> {
+        match timeout(TIMEOUT, progress::read(&Session::reading(self))).await {
+            Ok(Ok(progress)) => progress.map(|read| Progress { late_since: self.late_since(), ..read }),
+            // Regions that have just met again may disagree.
+            _ => self.known_view().rollups.filter(|_| !self.is_distributed()),
+        }
+    }
+
     /// Keeps the view up to date, until dropped.
     pub async fn follow_view(&self) -> Infallible {
-        let sql = format!(
-            "SELECT 0, count() FROM {} UNION ALL SELECT 1, sum(version) FROM {} UNION ALL SELECT 2, \
-             sum(version) FROM {DROPPED} UNION ALL SELECT 3, cityHash64(*) FROM ({})",
-            table_name(&MANIFEST),
-            table_name(&PROGRESS),
-            Findings::select_open(),
-        );
         let mut known = None;
         loop {
             if !self.is_embedded() {
-                let rows = timeout(TIMEOUT, self.rows_of_shards(&sql, &MissingShards::default())).await;
-                let mut marks = rows.ok().and_then(Result::ok);
-                marks.iter_mut().for_each(|rows| rows.sort_unstable());
-                if marks.is_none() || marks != known {
+                let read = timeout(TIMEOUT, marks(&Session::reading(self))).await.ok().and_then(Result::ok);
+                if read.is_none() || read != known {
                     self.outdate_view();
                 }
-                known = marks;
+                known = read;
             }
             let result = timeout(UPDATE_TIMEOUT, self.update_view()).await;
             if !matches!(result, Ok(Ok(()))) {
@@ -131,67 +113,14 @@ impl Store {
         StoreView { rollups: Some(Progress::default()), ..view }
     }
 
-    async fn update_view(&self) -> Result<(), Error> {
+    async fn update_view(&self) -> anyhow::Result<()> {
         let shared = &self.shared.rollups.view;
         let mut reading = shared.reading.lock().await;
         let as_of = Some((shared.changes.load(Ordering::Acquire), self.topology().missing_shards()));
         if reading.as_of != as_of {
-            shared.view.send_replace(self.read_view(&mut reading.periods).await?);
+            shared.view.send_replace(reading.reader.read(&Session::reading(self)).await?);
             reading.as_of = as_of;
         }
         Ok(())
-    }
-
-    /// The job publishes a minute before it leaves it out of the open ones. Reading them in the opposite
-    /// order misses none.
-    async fn read_view(&self, periods: &mut BTreeMap<u32, Period>) -> Result<StoreView, Error> {
-        let missing = &MissingShards::default();
-        let rollups = self.read_progress().await?;
-        let mut contents = Contents::default();
-        if let Some(cells) = self.rows_of_shards(&Findings::select_open(), missing).await?.pop() {
-            contents.open = Findings::parse(&row(cells)?);
-        }
-        if let Some(progress) = rollups {
-            let hours_from = (progress.minutes_until / DAY).saturating_sub(1) * DAY;
-            contents.last_minute = self.read_periods(periods, hours_from).await?;
-            let closed =
-                periods.iter().map(|(start, period)| (*start..period.end, Arc::clone(&period.findings)));
-            contents.closed = Some(closed.collect());
-        }
-        let needs_join =
-            contents.open.need_join() || periods.values().any(|period| period.findings.need_join());
-        for cells in self.rows_of_shards(&Fact::select(needs_join), missing).await? {
-            let [fact, table, value] = row(cells)?;
-            contents.facts.insert((number(&fact)?, number(&table)?), number(&value)?);
-        }
-        Ok(StoreView { rollups, contents: Arc::new(contents), ..StoreView::default() })
-    }
-
-    /// Reads the findings of the periods that have changed, and returns the last published minute.
-    async fn read_periods(&self, periods: &mut BTreeMap<u32, Period>, hours_from: u32) -> Result<u32, Error> {
-        let missing = &MissingShards::default();
-        let (mut stored, mut last_minute) = (BTreeMap::<u32, (u32, u64)>::new(), 0);
-        for cells in self.rows_of_shards(&Findings::select_periods(hours_from), missing).await? {
-            let [start, length, digest, last] = row(cells)?;
-            let start = number(&start)?;
-            stored.insert(start, (start + number::<u32>(&length)?, number(&digest)?));
-            last_minute = last_minute.max(number(&last)?);
-        }
-        periods.retain(|start, period| stored.get(start) == Some(&(period.end, period.digest)));
-        stored.retain(|start, _| !periods.contains_key(start));
-        let changed: Vec<Range<u32>> = stored.iter().map(|(start, (end, _))| *start..*end).collect();
-        for some in changed.chunks(PERIODS_MAX) {
-            let sql = Findings::select_closed(some, hours_from, self.is_distributed());
-            for cells in self.rows_of_shards(&sql, missing).await? {
-                let [start, findings @ ..] = row::<5>(cells)?;
-                if let Some((&start, &(end, digest))) = stored.get_key_value(&number(&start)?) {
-                    periods.insert(
-                        start,
-                        Period { end, digest, findings: Arc::new(Findings::parse(&findings)) },
-                    );
-                }
-            }
-        }
-        Ok(last_minute)
     }
 }

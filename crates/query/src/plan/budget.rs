@@ -7,12 +7,13 @@
 
 use std::cell::{Cell, RefCell};
 
+use metaflow_counting::sql::Seconds;
 use metaflow_schema::retention::Signal;
 
 use crate::{
     Coverage, Error, Position, Regexes, ResultColumn, Statement,
     re2::{compiled_size, disambiguate},
-    render::{SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, counting::Seconds, id_set, with_constants},
+    render::{SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, id_set, with_constants},
     rollup::{Freshness, Retained, hull},
 };
 

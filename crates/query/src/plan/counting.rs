@@ -4,6 +4,12 @@
 //! and prefers the client's rows; any other is about services and prefers the server's. So does the relation
 //! `requests`. In the logs themselves, a row is a row.
 
+use metaflow_counting::{
+    rules::{
+        Counting, Generations, Links, REQUEST_COLUMNS, SERVER_COLUMNS, Side, findings::SpanPlan, peers::Peers,
+    },
+    sql::Seconds,
+};
 use metaflow_schema::{
     Table,
     catalog::{LogicalTable, TagValue},
@@ -24,11 +30,9 @@ use crate::{
     Error, format_time,
     render::{
         Sql,
-        counting::{
-            Counting, Generations, REQUEST_COLUMNS, SERVER_COLUMNS, Seconds, Side, findings::SpanPlan,
-        },
-        peers::Peers,
+        counting::{Counts, is_from},
         select::{Output, Plan},
+        text,
     },
     rollup::{Freshness, Progress},
     selection::{Aggregate as Function, Predicate},
@@ -197,20 +201,22 @@ impl Planner<'_> {
         let may_narrow = is_long && !spans.joined.as_ref().is_some_and(|joined| joined.names_clients);
         let has_attribute = has_attribute.filter(|_| !spans.is_empty());
         let SpanPlan { spans, joined, stand_ins } = spans;
-        let counting = Counting {
+        let servers = Sql::all(server_conditions(filter.as_ref()));
+        let rule = Counting {
             spans,
             joined,
             stand_ins,
-            has_attribute,
-            table: table.number,
+            has_attribute: has_attribute.as_ref().map(text),
+            links: Links(table),
             preferred,
-            servers: server_conditions(filter.as_ref()),
-            narrowing: filter.clone().filter(|filter| may_narrow && is_selective(filter)),
+            servers: text(&servers),
             range,
             closed_until,
             generations: self.generations(),
         };
-        Some(Sql::all(filter.into_iter().chain([Sql::Counts(Box::new(counting))]).collect()))
+        let narrowing = filter.clone().filter(|filter| may_narrow && is_selective(filter));
+        let counts = Sql::Counts(Box::new(Counts { rule, servers, narrowing }));
+        Some(Sql::all(filter.into_iter().chain([counts]).collect()))
     }
 
     pub(super) fn generations(&self) -> Generations {
@@ -274,7 +280,9 @@ impl Planner<'_> {
         let timeouts = self.family.metric("timeout").filter(|_| may_mix);
         let timeouts = timeouts.map(|metric| TableMetric { metric, family: self.family, table: self.table });
         let sum = |this: &mut Self| timeouts?.sum(&mut this.registry);
-        let Some(timeouts) = self.with_rows(Some(Side::Client.rows()), None, sum) else { return Ok(output) };
+        let Some(timeouts) = self.with_rows(Some(is_from(Side::Client)), None, sum) else {
+            return Ok(output);
+        };
         let of_all_rows = self.with_rows(condition, None, &plan)?.sql;
         Ok(Output { sql: Sql::Call("if", vec![positive(timeouts), of_all_rows, output.sql]), ..output })
     }
@@ -286,7 +294,7 @@ impl Planner<'_> {
         side: Option<Side>,
         plan: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        (self.registry.condition, self.registry.preferred_rows) = (condition, side.map(Side::rows));
+        (self.registry.condition, self.registry.preferred_rows) = (condition, side.map(is_from));
         let planned = plan(self);
         (self.registry.condition, self.registry.preferred_rows) = (None, None);
         planned

@@ -3,17 +3,14 @@
 //! The rows of the last seconds are still on their way. Including some of them would make every rate dip at
 //! its end.
 
+use metaflow_counting::{
+    rules::Links,
+    sql::{Seconds, time_literal},
+};
 use metaflow_schema::{Table, rollup::Rollup};
 
 use super::{Planner, metric::row_seconds};
-use crate::{
-    render::{
-        Sql,
-        counting::{Links, Seconds, time_literal},
-    },
-    rollup::Freshness,
-    view::window_end,
-};
+use crate::{render::Sql, rollup::Freshness, view::window_end};
 
 /// Agents write the rows of a minute in parts that end at the multiples of this.
 const PART_SECONDS: u32 = 20;

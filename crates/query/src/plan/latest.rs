@@ -3,6 +3,7 @@
 //! No table is sorted by time, so ClickHouse would read the whole range for twenty rows. If the last seconds
 //! fill the list, no earlier row can be on it. Otherwise the caller looks further back.
 
+use metaflow_counting::view::{Fact, LISTED_TABLES};
 use metaflow_schema::{Table, tables::LOGS};
 
 use super::range::{self, first_stored};
@@ -10,7 +11,6 @@ use crate::{
     ROWS_DEFAULT, Request,
     clock::Clock,
     selection::{Expr, ExprKind, Operator, Selection, field},
-    view::{Fact, LISTED_TABLES},
 };
 
 /// Includes the time until rows count.

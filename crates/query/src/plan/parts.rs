@@ -3,6 +3,10 @@
 //! The planned table only defines what the query means: to which interval its range is rounded, and what a
 //! sample is. Coarser rows are read wherever they give the same result.
 
+use metaflow_counting::{
+    rules::Side,
+    sql::{Seconds, within},
+};
 use metaflow_schema::{
     Column, Role, Table,
     enums::Kind,
@@ -22,7 +26,6 @@ use crate::{
     clock::Clock,
     render::{
         Registry, Sql,
-        counting::{Seconds, Side, within},
         parts::Part,
         select::{Output, Plan},
     },

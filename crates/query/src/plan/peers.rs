@@ -1,7 +1,8 @@
 //! Decides which tags of unresolved peers a query needs, and keeps its filter on the primary key.
 //!
-//! `render::peers` has the rule by which such peers are named.
+//! `metaflow_counting::rules::peers` has the rule by which such peers are named.
 
+use metaflow_counting::rules::peers::{Evidence, Peers, SIDES, Unnamed, is_peer_tag};
 use metaflow_schema::{Column, Table};
 
 use super::{
@@ -9,10 +10,7 @@ use super::{
     counting::{columns, request_condition, server_conditions},
     range::{self, Range},
 };
-use crate::render::{
-    Sql,
-    peers::{Evidence, Peers, SIDES, Unnamed, is_peer_tag, is_unresolved},
-};
+use crate::render::{Sql, counting::is_unresolved, text};
 
 /// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
 const MINUTES_RANGE_MAX: i64 = 3_600;
@@ -62,15 +60,19 @@ impl Planner<'_> {
         let (servers, unnamed) = if std::ptr::eq(table, source) && minutes_until.is_none() {
             (servers.or(Some(condition)), None)
         } else {
-            (servers, Some(Unnamed { table, condition, is_selective }))
+            (servers, Some(Unnamed { table, condition: text(&condition), is_selective }))
         };
-        let evidence = Evidence { table: source, minutes_until, lower, upper, servers, unnamed };
+        let selects_only_names = servers.as_ref().is_some_and(selects_only_names);
+        let servers = servers.as_ref().map(text);
+        let evidence =
+            Evidence { table: source, minutes_until, lower, upper, servers, selects_only_names, unnamed };
         let seconds = upper.unwrap_or(now) - lower;
         let is_hourly = seconds > MINUTES_RANGE_MAX;
         let periods = seconds.max(0) / if is_hourly { 3_600 } else { 60 } + 1;
         let entries = i64::from(links[0].max(links[1])).saturating_mul(periods);
         let mut peers = Peers { arrays: vec![], columns, is_hourly };
-        peers.define(&evidence, self.is_distributed, entries, |subquery| self.budget.constant(subquery));
+        let define = |subquery| text(&Sql::Constant(self.budget.constant(subquery)));
+        peers.define(&evidence, self.is_distributed, entries, define);
         let mut terms = vec![];
         filter.iter().for_each(|filter| key_conditions(table, filter, &mut terms));
         (filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect())), Some(peers))
@@ -130,4 +132,12 @@ fn key_conditions(table: &Table, filter: &Sql, found: &mut Vec<Sql>) {
     if !tags.is_empty() && tags.iter().all(|column| table.order_by.contains(&column.name.as_str())) {
         found.push(Sql::any(vec![Sql::Stored(Box::new(filter.clone())), any_unresolved(&sides_of(&tags))]));
     }
+}
+
+/// Whether a condition on servers requires one of some entries of the dictionary.
+fn selects_only_names(servers: &Sql) -> bool {
+    servers.terms().into_iter().any(|term| match term {
+        Sql::Infix("IN", operands) => matches!(operands.first(), Some(Sql::Tuple(_))),
+        _ => matches!(term, Sql::InDictionary { .. }),
+    })
 }

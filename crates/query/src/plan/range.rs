@@ -1,5 +1,6 @@
 //! A query's time range: the bounds set by its filter, the table that serves it, and the seconds it covers.
 
+use metaflow_counting::{sql::Seconds, view::Fact};
 use metaflow_schema::{
     Table,
     catalog::{self, LogicalTable},
@@ -10,14 +11,12 @@ use metaflow_schema::{
 };
 
 use super::budget::Budget;
-use crate::rollup::Retained;
 use crate::{
     Error, Request,
     clock::Clock,
     error::{clip, nearest},
-    render::counting::Seconds,
+    rollup::Retained,
     selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
-    view::Fact,
 };
 
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller

@@ -1,5 +1,6 @@
 //! What a rate is divided by, and the notes on that.
 
+use metaflow_counting::rules::Side;
 use metaflow_schema::rollup::Rollup;
 
 use super::{
@@ -9,7 +10,7 @@ use super::{
 };
 use crate::{
     Coverage,
-    render::{Sql, counting::Side},
+    render::Sql,
     selection::{Expr, ExprKind, Predicate},
 };
 

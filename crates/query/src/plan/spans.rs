@@ -1,5 +1,15 @@
-//! Decides how a query reads the rows that are derived from spans. `render::counting` has the rules.
+//! Decides how a query reads the rows that are derived from spans. It has no rules of its own.
 
+use metaflow_counting::{
+    rules::{
+        Links, Side,
+        findings::{Join, SpanPlan},
+        spans::Spans,
+        stand_ins::StandIns,
+    },
+    sql::Seconds,
+    view::Fact,
+};
 use metaflow_schema::{
     Table,
     tables::{L7_FLOW_LOG, SPANS},
@@ -8,18 +18,8 @@ use metaflow_schema::{
 use super::{Planner, counting::utc};
 use crate::{
     ROWS_DEFAULT, Selection,
-    render::{
-        Sql,
-        counting::{
-            Links, Seconds, Side,
-            callers::ListedCallers,
-            findings::{Join, SpanPlan},
-            spans::Spans,
-            stand_ins::StandIns,
-        },
-    },
+    render::{Sql, counting::ListedCallers},
     rollup::Freshness,
-    view::Fact,
 };
 
 /// How long after a client's span its server's may arrive. SDKs and collectors each batch for some seconds.
@@ -103,7 +103,8 @@ impl Planner<'_> {
 
     /// Makes a list of requests show the callers of spans. Returns a note if spans may replace agents' rows.
     pub(super) fn finish_spans(&mut self, filter: Option<&Sql>) -> Option<String> {
-        let Sql::Counts(counting) = *filter?.terms().last()? else { return None };
+        let Sql::Counts(counts) = *filter?.terms().last()? else { return None };
+        let counting = &counts.rule;
         let is_list = !self.grouped && !self.selection.distinct && self.selection.limit <= ROWS_DEFAULT;
         if self.family.is_requests
             && is_list

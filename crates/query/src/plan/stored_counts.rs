@@ -3,6 +3,7 @@
 //! ClickHouse only uses those for a query on their own keys. So the rows are first counted by that period,
 //! and the planned query adds up those counts. The result is the same for parts that lack the projection.
 
+use metaflow_counting::sql::{Seconds, value_within};
 use metaflow_schema::tables::{SERVICE_ADDRESS, STREAM_LABELS};
 
 use super::{
@@ -13,7 +14,6 @@ use super::{
 };
 use crate::render::{
     Registry, Sql,
-    counting::{Seconds, value_within},
     parts::{Part, ROW_COUNT},
 };
 

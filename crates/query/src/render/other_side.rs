@@ -3,12 +3,13 @@
 //! This is not a join of the table with itself: the list is computed first, and only its requests are looked
 //! up.
 
+use metaflow_counting::{
+    rules::{Side, side},
+    sql::table_name,
+};
 use metaflow_schema::tables::{L7_FLOW_LOG, SERVER_AND_PERIOD};
 
-use super::{
-    Layer, Sql, Writer,
-    counting::{Side, name, side},
-};
+use super::{Layer, Sql, Writer};
 
 /// Identifies a request on all sides. Without sequence numbers, as over UDP, its port does.
 const REQUEST: &str = "cityHash64(server_key, if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq), request_id, \
@@ -67,7 +68,7 @@ impl OtherSide {
              {EARLIER_SECONDS}) {EACH}) AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) \
              {EACH}) AND {SERVER_AND_PERIOD} IN ({periods}) AND duplicate = 0 \
              AND {key} IN (SELECT {} {EACH})) AS others",
-            name(&L7_FLOW_LOG),
+            table_name(&L7_FLOW_LOG),
             cell(self.wanted),
         )
     }
