@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use foldhash::HashMap;
-use metaflow_query::rollup::Side;
+use metaflow_counting::rules::Side;
 
 use super::{
     breakdown::{Breakdown, Cell, Figures, Measure, PROTOCOLS_MAX},
