@@ -22,19 +22,17 @@ import { loadPage } from "../src/explorer/list/list";
 import { loadOverview } from "../src/explorer/overview";
 import { LOGS, REQUESTS, SPANS, type Selection } from "../src/explorer/signals";
 import { hostCharts, processCharts, processes } from "../src/hosts/usage";
-import { incidents, servicesStatement } from "../src/incidents/incidents";
-import * as map from "../src/map/map";
+import { activeServices, incidents } from "../src/incidents/incidents";
+import { loadMap } from "../src/map/map";
 import { serviceHints } from "../src/profiles/profiles";
 import * as service from "../src/services/service";
 import { loadServices } from "../src/services/services";
-import { loadTags } from "../src/services/tags";
 import { names } from "../src/shared/api/catalog";
 import { get, post, query } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
 import { call, matrix, metrics } from "../src/shared/api/prometheus";
 import { term } from "../src/shared/filter/filter";
 import { scannedPart, type Scan } from "../src/shared/filter/scan";
-import { queryRequests } from "../src/shared/filter/statement";
 import * as trace from "../src/traces/trace";
 
 interface Time {
@@ -105,7 +103,6 @@ async function filled<T>(result: Promise<T>, items: (result: T) => unknown[]): P
   if (!items(await result).length) throw new Error("the page is empty");
   return result;
 }
-const withRows = (sql: string) => filled(query(sql), ({ rows }) => rows);
 
 const partOf = (scan: Scan) => scannedPart(query, scan, now()) as Promise<Time | undefined>;
 
@@ -130,45 +127,42 @@ function explorer(selection: Selection & { time: Time }): unknown[] {
 function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> {
   const { service: name, traceId, logText, host, instanceTag, streamLabel, filters } = subjects;
   const servicesPage = (filter: string) => (time: Time) => [
-    partOf({ time, filter }).then((part = time) =>
-      loadServices(withRows, { time: part, filter }, rangeOf(part)),
-    ),
+    filled(loadServices(time, filter, signal), ({ services }) => services),
     diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], filter, signal)),
   ];
   const mapPage = (filter: string) => (time: Time) => [
     healthForMap(time, filter, signal),
-    query(map.ATTRIBUTES),
-    partOf({ time, filter }).then(async (counted = time) => {
-      const group = map.defaultGroup(await map.loadCounts(query, counted, filter));
-      const part = (await partOf({ time, filter, pairs: group.tag })) ?? time;
-      const calls = await map.callsStatement(query, group, part, filter);
-      const found = queryRequests(query, calls, part, rangeOf(part), { isFiltered: Boolean(filter) });
-      return filled(found, ({ rows }) => rows);
-    }),
+    filled(loadMap(time, filter, signal), ({ calls }) => calls),
   ];
   // From a link to the tab. A click on it sends only the tab's own requests.
   const servicePage = (tab: service.Tab) => (time: Time) => {
-    const [sql, range] = [service.statements(name, time, ""), rangeOf(time)];
-    const figures = (sql: string) => service.loadFigures(query, sql, time, range);
+    const range = rangeOf(time);
+    const details = (by: service.DetailKind) => service.loadDetails(name, time, "", signal, { by });
     const tabs: Record<service.Tab, () => unknown[]> = {
-      endpoints: () => [figures(sql.endpoints)],
+      endpoints: () => [details("endpoint")],
       instances: () => [
-        figures(sql.instances),
+        details("instance"),
         ...processCharts({ service: name }, ["host", "pod", "process"], range).map(({ query }) =>
           matrix(query, range, signal, { stepMin: 30 }),
         ),
         serviceHints(name, range, signal),
       ],
-      dependencies: () => [figures(sql.callers), figures(sql.callees), query(sql.callerLatency)],
-      network: () => [service.loadNetwork(query, sql.network, time, range)],
+      dependencies: () => [
+        details("caller"),
+        details("callee"),
+        service.loadTraffic(name, time, "", signal, { as_clients: true }),
+      ],
+      network: () => [service.loadNetwork(name, time, "", signal)],
       logs: () => {
         const lines = listed({ signal: LOGS, time, filter: term("service", name) }, service.LOG_LINES);
         return [filled(lines, (it) => it.entries)];
       },
     };
     return [
-      query(sql.served),
-      loadTags(withRows, name, time, ""),
+      filled(service.loadTraffic(name, time, "", signal), ({ points }) =>
+        points.filter(({ figures }) => figures.requests),
+      ),
+      filled(service.loadTags(name, time, "", signal), ({ tags }) => tags),
       ...tabs[tab](),
       diagnose(time, signal, name),
       changes(name, time, now(), `${Date.now()}`),
@@ -182,7 +176,10 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     "filter-pod": servicesPage(filters.pod),
     "filter-no-namespace": servicesPage("-namespace=team-3"),
     "filter-no-endpoint": servicesPage("-endpoint=/health"),
-    overview: (time) => [withRows(servicesStatement(time, "")), incidents(rangeOf(time), signal)],
+    overview: (time) => [
+      filled(activeServices(time, "", signal), ({ services }) => services),
+      incidents(rangeOf(time), signal),
+    ],
     slos: () => [filled(get<{ objectives: unknown[] }>("/v1/objectives"), (it) => it.objectives)],
     diagnosis: () => [get("/v1/diagnosis")],
     map: mapPage(""),

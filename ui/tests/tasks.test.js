@@ -402,10 +402,9 @@ http { access_log off; ${paths.join(" ")}
 
 test("a long scan is only run on request, and can be stopped", async () => {
   let isSlow = false;
-  await page.route("**/v1/query/", (route) => {
-    const { sql } = route.request().postDataJSON();
-    const json = { DESCRIPTION: "", result: { columns: ["stored"], values: [[1e9]] } };
-    if (sql.includes("AS stored")) return route.fulfill({ json });
+  await page.route(/\/v1\/services\?/, (route) => {
+    const json = { services: [], notes: [], part_seconds: 300 };
+    if (route.request().url().includes("limit_scan=true")) return route.fulfill({ json });
     if (!isSlow) return route.fallback();
   });
   const [from, to] = [start - 86_400, start].map((it, at) => rangeFrom(it).split("&")[at]);

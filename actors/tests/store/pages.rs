@@ -41,8 +41,8 @@ async fn insert_traffic(store: &Store, start: u32, end: u32) {
             "INSERT INTO flow_metrics.`application_map.{interval}` (time, start_second, observation_point, \
              server_key, client_key, server_port, l7_protocol, ip_1, auto_service_type_1, auto_service_id_1, \
              pod_id_1, auto_instance_type_1, auto_instance_id_1, auto_service_type_0, auto_service_id_0, \
-             endpoint_id, request, response, server_error, client_error, timeout, pending, rrt_sum, rrt_count, \
-             rrt_max, rrt_histogram, request_checksum) \
+             endpoint_id, request, response, server_error, client_error, timeout, pending, rrt_sum, \
+             rrt_count, rrt_max, rrt_histogram, request_checksum) \
              WITH number % 12 AS link, {start} + intDiv(number, 12) * 13 AS second, \
              intHash32(second * 12 + link) AS noise, link % 6 AS pod, pod != 5 AS has_agent, \
              link = 2 AND point = 3 AND noise % 40 = 0 AS is_late, 1 - is_late AS has_response, \
@@ -50,8 +50,9 @@ async fn insert_traffic(store: &Store, start: u32, end: u32) {
              SELECT {time}, point, intHash64(pod), 2 + link, 80, 20 + (link = 3 AND noise % 2 = 0), \
              toIPv6(concat('10.0.0.', toString(pod))), if(has_agent, 10, 255), has_agent * (1 + pod % 3), \
              has_agent * (1 + pod), if(has_agent, 11, 255), has_agent * (1 + pod), if(link = 0, 254, 10), \
-             (link > 0) * (2 + link % 3), 1 + intDiv(link, 6), 1, has_response, has_response * (noise % 9 = 0), \
-             has_response * (noise % 9 = 1), is_late, link = 2 AND noise % 7 = 0, micros, has_response, micros, \
+             (link > 0) * (2 + link % 3), 1 + intDiv(link, 6), 1, has_response, \
+             has_response * (noise % 9 = 0), has_response * (noise % 9 = 1), is_late, \
+             link = 2 AND noise % 7 = 0, micros, has_response, micros, \
              if(noise % 5 = 0 OR is_late, '', toString(131 + noise % 4 + 2 * (4 - point))), noise \
              FROM numbers({}) ARRAY JOIN [3, 4] AS point WHERE if(point = 4, has_agent, link != 0)",
             12 * (end - start).div_ceil(13),
@@ -64,7 +65,8 @@ async fn insert_traffic(store: &Store, start: u32, end: u32) {
 async fn name(store: &Store, version: u64, workloads: &[(u8, &str, &str)]) {
     let row = |(id, name, namespace): &(u8, &str, &str)| {
         format!(
-            "(10, 'w{id}', '{name}', '/{namespace}', '{namespace}', {{'namespace': '{namespace}'}}, {version})"
+            "(10, 'w{id}', '{name}', '/{namespace}', '{namespace}', {{'namespace': '{namespace}'}}, \
+             {version})"
         )
     };
     let rows = Vec::from_iter(workloads.iter().map(row)).join(", ");

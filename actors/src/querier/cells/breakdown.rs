@@ -190,8 +190,8 @@ impl Breakdown {
         let having = if self.measure == Measure::Pending { "" } else { "requests > 0 OR " };
         let order = if self.step.is_some() { "t" } else { "requests DESC" };
         format!(
-            "SELECT {}\n  {},\n  Avg(request) AS rate\nFROM {table} {}\nGROUP BY ALL HAVING {having}waiting > 0 \
-             ORDER BY {order} LIMIT {}",
+            "SELECT {}\n  {},\n  Avg(request) AS rate\nFROM {table} {}\n\
+             GROUP BY ALL HAVING {having}waiting > 0 ORDER BY {order} LIMIT {}",
             String::from_iter(columns.iter().map(|column| format!("{column}, "))).trim_end(),
             self.figures(),
             self.conditions(range),

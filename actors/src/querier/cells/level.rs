@@ -22,7 +22,10 @@ macro_rules! level {
         Level {
             table: $table,
             windows: $windows,
-            tags: &[PROTOCOL, SERVER, "auto_namespace_1", "auto_environment_1", "pod_cluster_1", "region_1" $(, $tag)*],
+            tags: &[
+                PROTOCOL, SERVER, "auto_namespace_1", "auto_environment_1", "pod_cluster_1", "region_1",
+                $($tag),*
+            ],
         }
     };
 }

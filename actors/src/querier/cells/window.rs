@@ -44,7 +44,7 @@ pub(super) struct Sums {
     pub(super) side: u8,
 }
 
-/// Selects the [`Row`]s of a range, or of each of its windows of a `width`. Their first time tells those apart.
+/// Selects the [`Row`]s of a range, or of each of its windows of a `width`, which their first times tell.
 pub(super) fn selection(level: &Level, range: &Range<u32>, width: Option<u32>) -> Selection {
     let counters = ["request", "client_error", "server_error", "timeout", "pending"];
     let mut selection = Selection::new(level.table)

@@ -63,7 +63,7 @@ impl<S: QueryBackend> Pages<S> {
     }
 }
 
-/// The grouping with this name, and its tag. An attribute is quoted, so it must not be able to end the quotes.
+/// The grouping with this name, and its tag. An attribute's name must not be able to end its quotes.
 pub(super) fn grouping(name: &str) -> Option<(&str, &str)> {
     let is_attribute = name.contains('.') && !name.contains(['`', '\\']);
     GROUPS.into_iter().find(|(own, _)| *own == name).or_else(|| is_attribute.then_some((name, name)))
