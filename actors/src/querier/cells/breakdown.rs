@@ -177,8 +177,8 @@ impl Breakdown {
         let Range { start, end } = self.period.seconds;
         !self.filter.needs_request_log()
             && self.period.length >= 300
-            && [start, self.step.unwrap_or(0)].iter().all(|second| second % 60 == 0)
-            && (end % 60 == 0 || end > coverage.seconds.end)
+            && [start, self.step.unwrap_or(0)].iter().all(|second| second.is_multiple_of(60))
+            && (end.is_multiple_of(60) || end > coverage.seconds.end)
     }
 
     /// `range` is a condition on the time.

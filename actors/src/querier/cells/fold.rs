@@ -118,7 +118,7 @@ impl Latencies {
     /// A bucket's midpoint may exceed the slowest request.
     fn percentile(&self, level: f64) -> Option<f64> {
         let rank = (self.counts.iter().map(|(_, count)| count).sum::<u64>() as f64 * level).ceil();
-        let mut seen = 0;
+        let mut seen: u64 = 0;
         let (micros, _) = self.counts.iter().find(|(_, count)| {
             seen += count;
             seen as f64 >= rank

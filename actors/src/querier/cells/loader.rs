@@ -222,7 +222,7 @@ impl<'a, S: QueryBackend> Loader<'a, S> {
 
     /// Whether a query with buckets reads exactly its seconds. Buckets of minutes would round them.
     fn is_bucket(&self, Slot { seconds, .. }: &Slot) -> bool {
-        let is_whole = |second: u32| second % 60 == 0;
+        let is_whole = |second: u32| second.is_multiple_of(60);
         !is_whole(self.series.width)
             || is_whole(seconds.start)
                 && (is_whole(seconds.end) || seconds.end == self.reader.counted_until())
@@ -237,7 +237,8 @@ impl<'a, S: QueryBackend> Loader<'a, S> {
     }
 
     fn key(&self, service: Option<String>, seconds: &Range<u32>) -> Key {
-        let is_growing = seconds.end == self.reader.counted_until() && seconds.end % self.series.width != 0;
+        let is_growing =
+            seconds.end == self.reader.counted_until() && !seconds.end.is_multiple_of(self.series.width);
         let end = (!is_growing).then_some(seconds.end);
         Key { series: self.series, service, start: seconds.start, end }
     }

@@ -4,7 +4,7 @@ use std::{fmt, ops::Range, time::Duration};
 
 use metaflow_query::{
     ROWS_MAX, Selection,
-    selection::{Aggregate, ExprKind, Step, TimeRange, field},
+    selection::{Aggregate, Expr, ExprKind, Step, TimeRange, field},
 };
 use serde::{
     Deserialize, Deserializer,
@@ -56,7 +56,7 @@ pub(super) fn selection(level: &Level, range: &Range<u32>, width: Option<u32>) -
         .group_by(level.tags.iter().map(|tag| field(*tag)))
         .limit(ROWS_MAX);
     selection.step = width.map(|width| Step { width: Duration::from_secs(width.into()), fill: None });
-    selection.group_by.extend(width.map(|_| ExprKind::Bucket.into()));
+    selection.group_by.extend(width.map(|_| Expr::from(ExprKind::Bucket)));
     selection
 }
 
