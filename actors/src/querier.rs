@@ -48,6 +48,7 @@ pub use blocks::Blocks;
 pub use export::Exported;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
+pub use tail::{NewRows, TailQuery};
 
 /// Maximum result size. It bounds the memory of callers that collect all rows.
 const RESULT_BYTES_MAX: usize = 64 << 20;

@@ -57,10 +57,18 @@ impl PageRequest {
 /// The last seconds up to a time. They start where whole rows of the rollups serve them.
 pub fn latest(seconds: u32, now: u32) -> Range<u32> {
     let start = now.saturating_sub(seconds);
-    let start = match seconds {
-        ..900 => start + 1,
-        900..86_400 => start / 60 * 60,
-        _ => start / 3_600 * 3_600,
+    let start = match start_unit(seconds) {
+        1 => start + 1,
+        unit => start / unit * unit,
     };
     start..now.saturating_add(1)
+}
+
+/// The [`latest`] seconds start at a multiple of this.
+pub fn start_unit(seconds: u32) -> u32 {
+    match seconds {
+        ..900 => 1,
+        900..86_400 => 60,
+        _ => 3_600,
+    }
 }

@@ -21,6 +21,16 @@ use crate::dictionary::{
 use crate::documents::{
     Dashboard, DashboardChange, DashboardParams, DashboardSummary, DocumentChanged, SavedView, ViewChange,
 };
+use crate::explore::{
+    AreaComparison, Explored, Facets, FoundRow, GroupingRequest, ListRequest, PatternList, RowChart,
+    RowGroups, RowList, RowRequest, RowSelection, Translation,
+    errors::{Exceptions, FailedRequests, Occurrences, OccurrencesRequest},
+    filter::{Completion, CompletionRequest, FieldNames, FieldsRequest, FilterTerms, TermsRequest},
+    inventory::{
+        Arrivals, ArrivalsRequest, LiveRequestKey, Namespaces, ObservationRequest, ObservationTags,
+        ProfiledChart, ProfiledList, ProfiledRequest, SearchRequest, SearchResult, StoredRequest,
+    },
+};
 use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse, PluginsResponse};
 use crate::incidents::{AcceptIncident, AlertHistory, HistoryRequest, Incident, IncidentRequest, Incidents};
 use crate::ingest::{BatchParams, BatchTrace, WalStatus};
@@ -107,8 +117,51 @@ endpoints! {
     CHANGES: Get "/v1/changes", ChangesRequest => ServiceChanges;
     /// The patterns of log records.
     LOG_PATTERNS: Get "/v1/log-patterns", LogPatternsRequest => LogPatterns;
+    /// A page of requests, spans or log records.
+    EXPLORE_ROWS: Post "/v1/explore/rows", Body<ListRequest> => Explored<RowList>;
+    /// All fields of one row.
+    EXPLORE_ROW: Post "/v1/explore/row", Body<RowRequest> => Explored<FoundRow>;
+    /// A heat map of requests or spans, or the volume of logs.
+    EXPLORE_CHART: Post "/v1/explore/chart", Body<RowSelection> => Explored<RowChart>;
+    /// The most frequent values of some fields.
+    EXPLORE_FACETS: Post "/v1/explore/facets", Body<GroupingRequest> => Explored<Facets>;
+    /// Counts, errors and durations by any fields.
+    EXPLORE_GROUPS: Post "/v1/explore/groups", Body<GroupingRequest> => Explored<RowGroups>;
+    /// The values that are more common in an area of the chart than in the other rows.
+    EXPLORE_COMPARISON: Post "/v1/explore/comparison", Body<RowSelection> => Explored<AreaComparison>;
+    /// The patterns of the selected log records.
+    EXPLORE_PATTERNS: Post "/v1/explore/patterns", Body<RowSelection> => Explored<PatternList>;
+    /// A list as SQL, and as TraceQL or LogQL.
+    EXPLORE_TRANSLATION: Post "/v1/explore/translation", Body<ListRequest> => Explored<Translation>;
+    /// The terms of a filter, and what is wrong with them.
+    EXPLORE_TERMS: Post "/v1/explore/terms", Body<TermsRequest> => Explored<FilterTerms>;
+    /// Completions of the name or value that is being typed in a filter.
+    EXPLORE_COMPLETION: Post "/v1/explore/completion", Body<CompletionRequest> => Explored<Completion>;
+    /// The fields that filters, lists and groups can name.
+    EXPLORE_FIELDS: Post "/v1/explore/fields", Body<FieldsRequest> => Explored<FieldNames>;
+    /// Failed requests by endpoint and over time.
+    EXPLORE_FAILURES: Post "/v1/explore/failures", Body<PageRequest> => Explored<FailedRequests>;
+    /// The exceptions in logs and spans, by type and message.
+    EXPLORE_EXCEPTIONS: Post "/v1/explore/exceptions", Body<PageRequest> => Explored<Exceptions>;
+    /// The latest exceptions of a group, with their stack traces.
+    EXPLORE_OCCURRENCES: Post "/v1/explore/occurrences", Body<OccurrencesRequest> => Explored<Occurrences>;
+    /// Finds services, pods and hosts by a part of their name.
+    EXPLORE_SEARCH: Post "/v1/explore/search", Body<SearchRequest> => Explored<SearchResult>;
+    /// The environments and namespaces of the services that had requests.
+    EXPLORE_NAMESPACES: Post "/v1/explore/namespaces", Body<PageRequest> => Explored<Namespaces>;
+    /// The kinds of data that the cluster has received.
+    EXPLORE_ARRIVALS: Post "/v1/explore/arrivals", Body<ArrivalsRequest> => Explored<Arrivals>;
+    /// Profiled processes, services or hosts, the busiest first.
+    EXPLORE_PROFILES: Post "/v1/explore/profiles", Body<ProfiledRequest> => Explored<ProfiledList>;
+    /// The running or waiting threads of profiled processes over time.
+    EXPLORE_PROFILE_CHART: Post "/v1/explore/profile-chart", Body<ProfiledRequest> => Explored<ProfiledChart>;
+    /// Further tags of a row in a trace.
+    EXPLORE_OBSERVATION: Post "/v1/explore/observation",
+        Body<ObservationRequest> => Explored<ObservationTags>;
+    /// Finds the stored row of a request from the live stream.
+    EXPLORE_LIVE_REQUEST: Post "/v1/explore/live-request", Body<LiveRequestKey> => Explored<StoredRequest>;
     /// The log records or spans that have been stored since the previous call.
-    TAIL: Post "/v1/tail", Body<TailRequest> => TailResponse;
+    TAIL: Post "/v1/tail", Body<TailRequest> => Explored<TailResponse>;
     /// Streams live requests from the whole cluster until the client disconnects.
     OBSERVE: Get "/v1/observe", LiveFilter => Lines<LiveLine>;
     /// Searches, counts and lists the agents in the cluster.

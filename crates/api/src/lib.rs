@@ -14,6 +14,7 @@ pub mod diagnosis;
 pub mod dictionary;
 pub mod documents;
 pub mod endpoints;
+pub mod explore;
 pub mod groups;
 pub mod incidents;
 pub mod ingest;
@@ -60,6 +61,7 @@ pub fn response_timeout(path: &str) -> Duration {
         "/v1/service",
         "/v1/map",
         "/v1/tail",
+        explore::PREFIX,
         "/v1/diagnosis",
         "/v1/changes",
         "/v1/objectives",

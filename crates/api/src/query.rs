@@ -181,6 +181,8 @@ pub struct ProfileRequest {
     pub profile_event_type: String,
     /// An additional SQL condition on tags.
     pub tag_filter: String,
+    /// Likewise in the filter syntax, such as `host=web-1 namespace=shop`.
+    pub filter: String,
     /// Unix seconds.
     #[serde(alias = "start")]
     pub time_start: Option<u64>,

@@ -55,7 +55,7 @@ impl Error {
         Self { position: Position::NONE, ..self }
     }
 
-    pub(crate) fn new(message: impl Into<String>) -> Self {
+    pub fn new(message: impl Into<String>) -> Self {
         Self::at(Position::NONE, message)
     }
 

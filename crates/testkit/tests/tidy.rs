@@ -98,6 +98,7 @@ const PURE: &[&str] = &[
     "crates/intake-formats/src/",
     "crates/traceql/src/",
     "crates/diagnosis/src/",
+    "crates/explorer/src/",
     "agent/src/network/flow",
     "agent/src/network/packet",
     "agent/src/ebpf/correlation",

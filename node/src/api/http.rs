@@ -109,7 +109,7 @@ fn routes() -> Router<Services> {
         .merge(v1::incidents::routes())
         .merge(v1::objectives::routes())
         .merge(v1::patterns::routes())
-        .merge(v1::tail::routes())
+        .merge(v1::explore::routes())
         .merge(compat::clickhouse::routes())
         .merge(prometheus::routes())
         .merge(rules::routes())
