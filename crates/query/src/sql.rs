@@ -28,6 +28,9 @@ use crate::{
 use lower::Context;
 use statement::{Explain, Statement};
 
+/// Maximum length of SQL, as of the other languages. A list of 25,000 pods fits.
+pub const QUERY_BYTES_MAX: usize = crate::language::TEXT_BYTES_MAX;
+
 /// Compiles one SQL statement, for a store with the default retention and no rollups.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
     compile_with(sql, request, StoreView::default())

@@ -224,3 +224,9 @@ impl Subjects for Inputs<'_> {
         self.is_true(subject)
     }
 }
+
+impl SortKey {
+    fn new(sort: &Sort, sql: Sql) -> Self {
+        Self { sql, descending: sort.descending, nulls_first: sort.nulls_first, fill: None }
+    }
+}

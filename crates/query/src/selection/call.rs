@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::{Expr, ExprKind, Literal, Predicate, Step};
+pub(crate) use crate::render::derived::{Frame, Subquery};
 use crate::{
     Position,
     functions::{AGGREGATES, Function, SCALARS},
-    render::select::Output,
 };
 
 /// An operation that only this crate can construct, which keeps its names within the allowlist.
@@ -68,25 +68,6 @@ pub(crate) struct Sort {
     pub(crate) value: Expr,
     pub(crate) descending: bool,
     pub(crate) nulls_first: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Frame {
-    /// Whether offsets count rows, rather than differences of the sort key.
-    pub(crate) is_rows: bool,
-    /// Offsets from the current row. `None` means unbounded.
-    pub(crate) start: Option<i64>,
-    pub(crate) end: Option<i64>,
-}
-
-/// A compiled query that is part of a statement.
-#[derive(Debug, PartialEq)]
-pub(crate) struct Subquery {
-    pub(crate) sql: String,
-    /// The `sql` of each is its alias.
-    pub(crate) columns: Vec<Output>,
-    /// The number in the first column's alias.
-    pub(crate) first_alias: usize,
 }
 
 impl Callee {
