@@ -7,7 +7,7 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 
-import { namedHits, SELECTOR_STATEMENT } from "../src/app/search";
+import { namedHits, recentNamespaces } from "../src/app/search";
 import { arrivals } from "../src/cluster/arrivals";
 import { staleness } from "../src/cluster/staleness";
 import { trusted } from "../src/dashboards/data/interpolate";
@@ -15,8 +15,7 @@ import { PAGE_DASHBOARDS, UI_VARIABLE } from "../src/dashboards/data/links";
 import { sectionsOf, type Model } from "../src/dashboards/data/model";
 import { runPanel } from "../src/dashboards/data/queries";
 import { bindAll } from "../src/dashboards/data/variables";
-import { exceptions } from "../src/errors/errors";
-import { loadFailures, loadFailureSeries } from "../src/errors/failures";
+import { loadExceptions, loadFailures } from "../src/errors/errors";
 import { countedPart, loadFacets } from "../src/explorer/analysis/facets";
 import { loadPage } from "../src/explorer/list/list";
 import { loadOverview } from "../src/explorer/overview";
@@ -28,11 +27,10 @@ import { serviceHints } from "../src/profiles/profiles";
 import * as service from "../src/services/service";
 import { loadServices } from "../src/services/services";
 import { names } from "../src/shared/api/catalog";
-import { get, post, query } from "../src/shared/api/client";
+import { get, post } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
 import { call, matrix, metrics } from "../src/shared/api/prometheus";
 import { term } from "../src/shared/filter/filter";
-import { scannedPart, type Scan } from "../src/shared/filter/scan";
 import * as trace from "../src/traces/trace";
 
 interface Time {
@@ -104,22 +102,19 @@ async function filled<T>(result: Promise<T>, items: (result: T) => unknown[]): P
   return result;
 }
 
-const partOf = (scan: Scan) => scannedPart(query, scan, now()) as Promise<Time | undefined>;
-
 const listed = (selection: Selection & { time: Time }, limit?: number) =>
-  loadPage(query, { ...selection, columns: selection.signal.columns }, limit);
+  loadPage({ ...selection, columns: selection.signal.columns }, signal, limit);
 
 function explorer(selection: Selection & { time: Time }): unknown[] {
-  const overview = partOf({ ...selection, scope: selection.signal.name }).then((part) =>
-    loadOverview(query, selection, rangeOf(part ?? selection.time), part),
-  );
+  const overview = loadOverview(selection, rangeOf(selection.time), signal);
   const list = listed(selection);
-  const facets = overview.then((it) =>
-    loadFacets(query, selection, selection.signal.facets, countedPart(it, it.range) ?? it.part),
-  );
+  const facets = overview.then((it) => {
+    const time = countedPart(it, it.range) ?? (it.part_seconds ? it.range : selection.time);
+    return loadFacets({ ...selection, time }, selection.signal.facets, signal);
+  });
   return [
     filled(overview, ({ totals }) => totals.filter(Boolean)),
-    filled(facets, (all) => all[0]!.values),
+    filled(facets, (it) => it.facets[0]!.values),
     filled(list, ({ entries }) => entries),
   ];
 }
@@ -194,9 +189,8 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     "filter-request-text": (time) => explorer({ signal: REQUESTS, time, filter: filters.text }),
     "filter-failures": (time) => explorer({ signal: REQUESTS, time, filter: filters.failures }),
     errors: (time) => [
-      filled(loadFailures(query, time, ""), ({ rows }) => rows),
-      loadFailureSeries(query, time, ""),
-      filled(exceptions(time, rangeOf(time), "", signal), ({ groups }) => groups),
+      filled(loadFailures(time, "", signal), ({ groups }) => groups),
+      filled(loadExceptions(time, "", signal), ({ groups }) => groups),
     ],
     host: (time) => [
       ...hostCharts(host, rangeOf(time)).map(({ query }) =>
@@ -219,7 +213,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
       });
     },
     // Once per visit, and for each word that is typed.
-    navigation: () => [query(SELECTOR_STATEMENT), filled(namedHits(query, name), ({ hits }) => hits)],
+    navigation: () => [recentNamespaces(signal), filled(namedHits(name, signal), ({ hits }) => hits)],
     completion: () =>
       [instanceTag, "auto_service"].map((tag) =>
         filled(names({ kind: "values", table: "requests", tag, typed: name }), (values) => values),

@@ -426,11 +426,9 @@ test("a long scan is only run on request, and can be stopped", async () => {
 test("a page that is slow to load is refreshed less often", async () => {
   const { promise: isLoaded, resolve: load } = Promise.withResolvers();
   let loads = 0;
-  await page.route("**/v1/query/", async (route) => {
-    if (route.request().postDataJSON().sql.includes("GROUP BY t, bound")) {
-      loads += 1;
-      await isLoaded;
-    }
+  await page.route("**/v1/explore/chart", async (route) => {
+    loads += 1;
+    await isLoaded;
     return route.fallback();
   });
   /** Lets this many seconds pass in the page, and returns whether that made it load again. */

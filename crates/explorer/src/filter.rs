@@ -157,7 +157,8 @@ async fn values<S: Store>(
             let has_metrics = raw_table(scope) == "requests" && !filter.needs_request_log();
             let table = if has_metrics { "application_map" } else { raw_table(scope) };
             let sql = format!(
-                "SELECT {} AS value, Count(row) AS found {} GROUP BY value ORDER BY found DESC LIMIT {VALUES_MAX}",
+                "SELECT {} AS value, Count(row) AS found {} GROUP BY value \
+                 ORDER BY found DESC LIMIT {VALUES_MAX}",
                 scope.field(name),
                 clauses(table, vec![period.condition()])
             );

@@ -121,8 +121,8 @@ fn groups_statement(selected: &Selected, width: u32) -> String {
     };
     format!(
         "SELECT exception_group, service, any(kind) AS type, argMax(said, last) AS message,\n  \
-         sum(found) AS occurrences, min(first) AS earliest, max(last) AS latest, groupArray(t) AS buckets,\n  \
-         groupArray(found) AS counts\n\
+         sum(found) AS occurrences, min(first) AS earliest, max(last) AS latest,\n  \
+         groupArray(t) AS buckets, groupArray(found) AS counts\n\
          FROM (SELECT exception_group, auto_service AS service, time(time, {width}) AS t,\n  \
          any(exception_type) AS kind, argMax(exception_message, end_time) AS said, {count} AS found,\n  \
          min(time) AS first, max(time) AS last\n  {} GROUP BY exception_group, service, t)\n\

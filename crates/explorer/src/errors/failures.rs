@@ -63,8 +63,9 @@ pub async fn failures<S: Store>(reader: &Reader<S>, page: PageRequest) -> Result
 async fn detailed<S: Store>(reader: &Reader<S>, rows: &str) -> Result<(Vec<FailureGroup>, String), S::Error> {
     let sql = format!(
         "SELECT auto_service_1 AS server, request_type, endpoint, response_status_str AS status,\n  \
-         response_code AS code, any(response_exception) AS message, Sum(request) AS failed, max(time) AS last\n\
-         {rows}\nGROUP BY server, request_type, endpoint, status, code ORDER BY failed DESC LIMIT {GROUPS_MAX}"
+         response_code AS code, any(response_exception) AS message, Sum(request) AS failed,\n  \
+         max(time) AS last\n{rows}\nGROUP BY server, request_type, endpoint, status, code\n\
+         ORDER BY failed DESC LIMIT {GROUPS_MAX}"
     );
     let found = reader.rows(&sql).await?;
     note_limit(reader, found.len());

@@ -69,8 +69,8 @@ impl Period {
         WIDTHS.into_iter().find(|width| *width >= least).unwrap_or(WIDTHS[WIDTHS.len() - 1])
     }
 
-    /// Like [`Self::bucket_seconds`], in whole rows of the rollups. Buckets of half an hour would need a day's
-    /// rows by minute.
+    /// Like [`Self::bucket_seconds`], in whole rows of the rollups. Buckets of half an hour would need a
+    /// day's rows by minute.
     pub(crate) fn rollup_bucket_seconds(&self, buckets: u32) -> u32 {
         self.bucket_seconds(buckets).max(self.rollup_seconds()).max(60)
     }

@@ -1,4 +1,4 @@
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{
     Scope::{Live, Logs, Requests, Services, Spans},
@@ -182,7 +182,7 @@ fn a_completion_replaces_the_name_or_value_at_the_caret() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
     fn a_written_value_is_read_back(value in r#"[a =~'“",\\\n🛒-]{0,6}"#) {

@@ -134,7 +134,8 @@ async fn send(node: &Node, start: u64, rows: &[Row]) {
         let path = ["/cart", "/pay"][name];
         let id = format!("{:016x}", index + 1);
         spans.push(json!({
-            "traceId": id.repeat(2), "spanId": id, "name": path, "status": { "code": 2 * u8::from(is_failed) },
+            "traceId": id.repeat(2), "spanId": id, "name": path,
+            "status": { "code": 2 * u8::from(is_failed) },
             "startTimeUnixNano": format!("{}000", micros(row)),
             "endTimeUnixNano": format!("{}000", micros(row) + duration),
             "attributes": [attribute("shelf", if is_failed { "top" } else { "low" })],

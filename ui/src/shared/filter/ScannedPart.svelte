@@ -1,27 +1,19 @@
-<!-- Says that a page shows only the end of its range, and offers the rest; see scan.ts. -->
+<!-- Says that a page shows only the end of its range, and offers the rest. -->
 <script module lang="ts">
-  import type { Query } from "../api/rows";
-  import { clock } from "../state/clock.svelte";
+  import { seconds as lengthOf } from "../state/buckets";
   import { view } from "../state/view.svelte";
-  import { scannedPart, type Scan } from "./scan";
-  import { seconds as lengthOf } from "./statement";
 
   /** The parameter has the length of the range that the user asked for. A longer one needs another click. */
   const isAllRead = $derived(Number(view.get("read")) >= lengthOf(view.time));
 
   /** Whether the user has asked for the whole range. Call it before a resource's first `await`. */
   export const readsAll = () => isAllRead;
-
-  /** `scannedPart`, unless the user has asked for all. Call it before a resource's first `await`. */
-  export const partFinder = (query: Query) =>
-    isAllRead ? async () => undefined : (scan: Scan) => scannedPart(query, scan, clock.now());
 </script>
 
 <script lang="ts">
   import { longDuration } from "../format";
-  import type { Time } from "../state/url";
 
-  let { part, seconds = part && lengthOf(part) }: { part?: Time; seconds?: number | null } = $props();
+  let { seconds }: { seconds?: number | null } = $props();
 </script>
 
 {#if seconds}
