@@ -66,7 +66,9 @@ impl Store {
                 }
             }
         }
-        Ok(retention)
+        // Only a shorter setting for their rollups leaves the raw minutes with more.
+        let raw = retention.days(Signal::RawMinuteMetrics).min(retention.days(Signal::MinuteMetrics));
+        Ok(retention.with(Signal::RawMinuteMetrics, raw))
     }
 
     /// The rows of [`RETENTION`] in the region's other shards that respond, as tuples. Each shard forgets
@@ -100,7 +102,17 @@ impl Store {
 
     /// Each signal's longest setting that this server has a record of, with its days and a node that has it.
     pub async fn recorded_retention(&self) -> Result<Vec<(Signal, u32, u16)>, Error> {
-        let sql = format!("SELECT signal, max(days), argMax(node, days) FROM {RETENTION} FINAL GROUP BY 1");
+        let mut settings = format!("SELECT node, signal, days FROM {RETENTION} FINAL");
+        for signal in Signal::ALL {
+            let Some(predecessor) = signal.predecessor() else { continue };
+            settings += &format!(
+                " UNION ALL SELECT node, '{0}', days FROM {RETENTION} FINAL WHERE signal = '{1}' AND \
+                 node NOT IN (SELECT node FROM {RETENTION} WHERE signal = '{0}')",
+                signal.name(),
+                predecessor.name(),
+            );
+        }
+        let sql = format!("SELECT signal, max(days), argMax(node, days) FROM ({settings}) GROUP BY 1");
         let mut longest = vec![];
         for (name, days, node) in self.select::<(String, u32, u16)>(&sql).await? {
             if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name) {

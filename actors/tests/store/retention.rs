@@ -110,3 +110,19 @@ async fn queries_warn_of_the_rows_that_a_full_disk_has_cost() {
     }
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn a_store_of_an_earlier_release_keeps_its_raw_minutes_until_a_setting_shortens_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let raw = Signal::RawMinuteMetrics;
+    let inherited = async |own: Retention| store.inherit_retention(own, &[raw]).await.unwrap().days(raw);
+    assert_eq!(inherited(Retention::default()).await, 3);
+    store.rows("INSERT INTO flow_tag.retention VALUES (1, 'minute_metrics', 30, 1)").await.unwrap();
+    assert_eq!(inherited(Retention::default()).await, 30);
+    assert_eq!(inherited(Retention::default().with(Signal::MinuteMetrics, 7)).await, 7);
+    let applied = store.apply_retention(2, Retention::default()).await.unwrap();
+    assert_eq!(applied.overridden, [(raw, 30, 1)]);
+    assert_eq!(store.apply_retention(1, Retention::default()).await.unwrap().overridden, []);
+    engine.stop().await;
+}

@@ -55,6 +55,7 @@ use crate::{
         Registry, Sql,
         select::{self, Ordering, Output, Plan},
     },
+    rollup::Freshness,
     selection::{Column, Order, Predicate, Selection},
 };
 
@@ -194,7 +195,7 @@ fn plan(
         let days = clock.store.retention.table_days(plan.table).unwrap_or(0);
         notes.push(format!("only the last {days} days are included, because {REASON}"));
     } else {
-        notes.extend(expiry_notes(&plan, source.table.is_some(), range, clock));
+        notes.extend(expiry_notes(&plan, source.table.is_some(), range, clock, &budget));
     }
     failures::check(&plan, selection.table.position)?;
     record_range(&plan, range, clock, &budget);
@@ -211,12 +212,25 @@ fn record_range(plan: &Plan, range: Range, clock: &Clock, budget: &Budget) {
     budget.record_seconds(range.rows(1));
 }
 
-/// Notes on the rows at the start of a range that have expired.
-fn expiry_notes(plan: &Plan, is_interval_named: bool, range: Range, clock: &Clock) -> Vec<String> {
+/// Notes on the rows at the start of a range that have expired. If other tags would have given more, the
+/// note is a warning, which every language passes on.
+fn expiry_notes(
+    plan: &Plan,
+    is_interval_named: bool,
+    range: Range,
+    clock: &Clock,
+    budget: &Budget,
+) -> Vec<String> {
+    let is_raw = plan.registry.parts.is_empty();
+    if is_raw && let Some(warning) = range.raw_minutes_warning(plan.table, clock) {
+        budget.record_freshness(Freshness { warnings: [warning].into(), ..Freshness::default() });
+        return vec![];
+    }
     if is_interval_named && parts::reads_older_hours(plan, range, clock) {
         range.older_hours_notes(plan.table, clock).collect()
-    } else if is_interval_named || plan.table.interval != Some(60) || plan.registry.parts.is_empty() {
-        Vec::from_iter(range.expiry_note(plan.table, clock))
+    } else if is_interval_named || plan.table.interval != Some(60) || is_raw {
+        let table = if is_raw { plan.table } else { range::longest_kept(plan.table) };
+        Vec::from_iter(range.expiry_note(table, clock))
     } else {
         // Hourly rollups have what the minutes have lost.
         vec![]

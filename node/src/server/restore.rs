@@ -7,20 +7,24 @@
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use metaflow_actors::local_state::Disk;
-use metaflow_actors::metadata::{dictionary::NodeId, records::Records};
-use metaflow_actors::store::{BackupLocation, StateTable, Store, Upkeep};
+use metaflow_actors::{
+    local_state::Disk,
+    metadata::{dictionary::NodeId, records::Records},
+    store::{BackupLocation, StateTable, Store, Upkeep},
+};
 use metaflow_schema::retention::Signal;
 use tokio::task::spawn_blocking;
 
 use super::{DataDir, shards, start::open_store};
-use crate::backup::{
-    Name, explain,
-    revocations::{self, Withheld},
-    state::{self, Manifest},
+use crate::{
+    backup::{
+        Name, explain,
+        revocations::{self, Withheld},
+        state::{self, Manifest},
+    },
+    clock,
+    config::{self, Config},
 };
-use crate::clock;
-use crate::config::{self, Config};
 
 /// What was restored.
 pub(crate) struct Restored {
@@ -204,7 +208,7 @@ fn check_release(version: &str) -> anyhow::Result<()> {
 fn check_retention(config: &Config, manifest: &Manifest) -> anyhow::Result<()> {
     for signal in Signal::ALL {
         let (name, days) = (signal.name(), config.retention.days.days(signal));
-        let before = manifest.retention_days.get(name).copied().unwrap_or(0);
+        let before = manifest.days(signal);
         ensure!(
             days >= before,
             "retention.{name} is {days}d, which would delete rows that the backup has: set it to \

@@ -48,6 +48,7 @@ pub(super) struct Context<'a> {
 pub(super) struct Sources {
     /// See [`super::parts::reads_older_hours`].
     pub(super) has_older_hours: bool,
+    pub(super) has_only_raw_minutes: bool,
     /// Whether its last rows are the agents' per-minute ones.
     pub(super) ends_with_minutes: bool,
 }

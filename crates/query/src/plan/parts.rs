@@ -21,7 +21,7 @@ use super::{
     end::End,
     failures,
     needs::Needs,
-    range::{END, Range, first_stored},
+    range::{END, Range, first_stored, longest_kept},
     tag,
 };
 use crate::{
@@ -35,9 +35,11 @@ const DAY: i64 = 86_400;
 impl Sources {
     pub(super) fn of(plan: &Plan, range: Range, clock: &Clock) -> Self {
         let last = plan.registry.parts.last().map_or(plan.table, |part| part.table);
+        let ends_with_minutes = Rollup::of(last).is_some_and(|rollup| std::ptr::eq(rollup.raw_minutes, last));
         Self {
             has_older_hours: reads_older_hours(plan, range, clock),
-            ends_with_minutes: Rollup::of(last).is_some_and(|rollup| std::ptr::eq(rollup.raw_minutes, last)),
+            has_only_raw_minutes: plan.registry.parts.is_empty() && ends_with_minutes,
+            ends_with_minutes,
         }
     }
 }
@@ -249,7 +251,7 @@ pub(super) fn inputs(registry: &Registry) -> Vec<Sql> {
 /// Whether a plan of minutes reads hourly rollups for a range that starts before the minutes do.
 pub(super) fn reads_older_hours(plan: &Plan, range: Range, clock: &Clock) -> bool {
     plan.table.interval == Some(60)
-        && range.start(clock).is_some_and(|start| start < first_stored(plan.table, clock))
+        && range.start(clock).is_some_and(|start| start < first_stored(longest_kept(plan.table), clock))
         && plan.registry.parts.iter().any(|part| part.table.interval > Some(60))
 }
 

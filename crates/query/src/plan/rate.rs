@@ -11,7 +11,7 @@ use super::{
     keys,
     metric::plain,
     needs::Needs,
-    range::{self, Range, first_stored},
+    range::{self, Range, first_stored, longest_kept},
     tag,
 };
 use crate::{
@@ -144,7 +144,9 @@ fn first_second(context: &Context<'_>) -> Option<i64> {
 
 /// Where the rows start of a query that is older than they are, but that hourly rows do not serve.
 fn first_second_of_minutes(context: &Context<'_>) -> Option<i64> {
-    let (first, now) = (first_stored(context.table, context.clock), context.clock.now_seconds.into());
+    let table =
+        if context.sources.has_only_raw_minutes { context.table } else { longest_kept(context.table) };
+    let (first, now) = (first_stored(table, context.clock), context.clock.now_seconds.into());
     let is_by_minute = Rollup::of(context.table).is_some() && context.table.interval == Some(60);
     let is_cut = context.range.lower? < first && first <= context.range.upper.unwrap_or(now);
     (is_by_minute && is_cut && !context.sources.has_older_hours).then_some(first)
