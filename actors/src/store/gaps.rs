@@ -125,6 +125,14 @@ impl Store {
         self.write_gaps(gaps.collect()).await
     }
 
+    /// Like [`Self::open_gaps`], but no later write renews them, so they keep the time at which they opened.
+    pub(super) async fn open_lasting_gaps(&self, debts: &[Debt], extent: &Extent) -> Result<(), Error> {
+        let writer =
+            self.shared.incarnation.wrapping_add(self.shared.gaps.fetch_add(1, Ordering::AcqRel) + 1);
+        let gap = |debt: &Debt| Gap { debt: debt.clone(), extent: extent.clone(), writer, version: 0 };
+        self.write_gaps(debts.iter().map(gap).collect()).await
+    }
+
     /// Closes gaps that were read from this server, unless they have been renewed since.
     pub(super) async fn close_gaps(&self, gaps: &[Gap]) -> Result<(), Error> {
         self.write_gaps(gaps.iter().map(|gap| Gap { version: gap.version + 1, ..gap.clone() }).collect())

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, future::select_ok, stream::FuturesUnordered};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     Error, Extent, Store,
@@ -211,6 +211,20 @@ impl Store {
         });
     }
 
+    /// Holds a write back until no node reads a server that lacks it, which only delays those of the first
+    /// seconds of a failure.
+    async fn wait_until_known(&self, source: &String, debts: &[Debt], extent: &Extent) -> Result<(), Error> {
+        // A repair may have closed the earlier gaps since the last probe.
+        self.refresh(source).await?;
+        let topology = self.topology();
+        let wait = debts.iter().map(|debt| topology.time_until_known(debt)).max().unwrap_or_default();
+        if !wait.is_zero() {
+            self.at(source).open_lasting_gaps(debts, extent).await?;
+            sleep(wait).await;
+        }
+        Ok(())
+    }
+
     /// Records a gap for every member that is not among the holders.
     async fn record_gaps(&self, holders: &[Target], extent: Extent) -> Result<(), Error> {
         // A server that has just joined is seeded only after all writers must know of it.
@@ -240,7 +254,10 @@ impl Store {
             if result.is_ok() {
                 if !debts.is_empty() {
                     let since = matches!(extent.part, Part::Rows(_)).then_some(extent.seconds.start.into());
-                    self.update(|topology| topology.add_debts(debts, since));
+                    self.update(|topology| topology.add_debts(debts.clone(), since));
+                    if since.is_some() {
+                        self.wait_until_known(source, &debts, &extent).await?;
+                    }
                 }
                 break;
             }

@@ -305,14 +305,18 @@ impl Store {
         }
     }
 
-    /// After this process has been paused, a server that was complete may have been emptied since.
+    /// After this process has been paused, a server that was complete may have been emptied since. Its
+    /// mirrors may also have recorded gaps for it.
     async fn wait_for_probes(&self) {
         let (now, mut updates) = (Instant::now(), self.shared.topology.subscribe());
         let is_current = |topology: &Arc<Topology>| {
             let route = topology.route(&topology.shards(), self.pinned.as_ref());
             route.servers.iter().filter_map(|url| topology.servers.get(url)).all(|server| {
                 let is_alone = topology.members_of(&server.member.shard).count() == 1;
-                is_alone || server.is_fresh(now) || !server.is_reachable()
+                is_alone
+                    || topology
+                        .members_of(&server.member.shard)
+                        .all(|(_, mirror)| mirror.is_fresh(now) || !mirror.is_reachable())
             })
         };
         // The probes of other shards report nothing while the server in between fails.

@@ -340,6 +340,21 @@ impl Topology {
         server.origin(url).is_some() && !self.debts.iter().any(|debt| debt.server == url)
     }
 
+    /// For how much longer another node may take the server of a debt for complete, by the source's last
+    /// state. It has then acted on a state from before the first open gap for as long as it may.
+    pub(super) fn time_until_known(&self, debt: &Debt) -> Duration {
+        let is_read =
+            self.servers.get(&debt.server).is_some_and(|server| server.origin(&debt.server).is_some());
+        let state =
+            self.servers.get(&debt.source).and_then(|source| source.state.as_ref()).filter(|_| is_read);
+        let age = state.and_then(|state| {
+            let gaps = state.gaps.iter().find(|gaps| gaps.debt == *debt)?;
+            // Both times are rounded down.
+            Some(Duration::from_secs(state.now.saturating_sub(gaps.oldest + 1)))
+        });
+        age.map_or(Duration::ZERO, |age| FRESH_FOR.saturating_sub(age))
+    }
+
     /// Whether a server has gone back to a time before a mirror's last deletion, and has not been repaired.
     pub(super) fn has_deleted_rows(&self, url: &str) -> bool {
         let Some(server) = self.servers.get(url).filter(|it| it.origin(url).is_none()) else { return false };
