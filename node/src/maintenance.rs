@@ -15,7 +15,7 @@ use std::{
 
 use metaflow_actors::{
     local_state::{ColumnFamily, Disk},
-    store::{Allowances, AppliedRetention, Error, Store, StoredPartition},
+    store::{Allowances, AppliedRetention, Error, Store, StoredPartition, retention, space},
 };
 use metaflow_schema::retention::{Retention, Signal};
 use tokio::{
@@ -134,11 +134,11 @@ impl Maintenance {
         let applied = async {
             let config::Retention { days, unset, keep_free: _ } = &self.config;
             // First, because the setting may be that of an absent node.
-            let days = self.store.inherit_retention(*days, unset).await?;
+            let days = retention::inherit_retention(&self.store, *days, unset).await?;
             if forgets_absent {
-                self.store.forget_absent_nodes().await?;
+                retention::forget_absent_nodes(&self.store).await?;
             }
-            let applied = self.store.apply_retention(self.node_id, days).await?;
+            let applied = retention::apply_retention(&self.store, self.node_id, days).await?;
             let inherited = unset.iter().map(|&signal| (signal, days.days(signal)));
             let mut status = self.lock();
             status.inherited =
@@ -162,11 +162,12 @@ impl Maintenance {
         // The WAL grows as soon as the store lacks room, and must not pass for another program.
         let disk = self.store.is_embedded().then(|| self.disk.clone());
         let wal_bytes = spawn_blocking(move || disk.map_or(0, |disk| disk.used_bytes())).await.unwrap_or(0);
-        let shortage = self.store.shortage(self.config.keep_free.0, wal_bytes, days, allowances).await?;
+        let shortage =
+            space::shortage(&self.store, self.config.keep_free.0, wal_bytes, days, allowances).await?;
         self.lock().missing_bytes = shortage.missing_bytes;
         self.lock().is_foreign_shortage = shortage.is_foreign;
         for partition in &shortage.partitions {
-            self.store.drop_partition(partition).await?;
+            space::drop_partition(&self.store, partition).await?;
             let &StoredPartition { table, start, rows, bytes } = partition;
             tracing::warn!(
                 table = table.name,

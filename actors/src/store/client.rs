@@ -17,7 +17,7 @@ use hyper_util::{
 use metaflow_counting::store::Decode;
 use tokio::sync::watch;
 
-use super::{Credentials, Error, INTERNAL_RESPONSE_BYTES_MAX, Insert, Servers, fence};
+use super::{Credentials, Error, INTERNAL_RESPONSE_BYTES_MAX, Servers};
 
 /// Blocks are at most 100 MB, so a connection that accepts no data for this long is dead.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,11 +149,16 @@ impl Client {
         servers.reader.clone().unwrap_or_else(writer)
     }
 
-    pub(super) async fn insert(&self, insert: &Insert) -> Result<(), Error> {
-        let Insert { table: _, block, token, fence: _, pushes: _, query_id } = insert;
+    pub(super) async fn insert(
+        &self,
+        sql: String,
+        block: &Bytes,
+        token: &str,
+        query_id: &str,
+    ) -> Result<(), Error> {
         let mut request = self
             .http()
-            .insert_formatted_with(fence::insert_sql(insert))
+            .insert_formatted_with(sql)
             .with_setting("query_id", query_id)
             .with_setting("insert_deduplication_token", token)
             .with_setting("insert_deduplicate", "1")

@@ -25,37 +25,35 @@ struct Detached {
     directory: String,
 }
 
-impl Store {
-    /// Lists the tables that have detached broken parts on the server that responds.
-    pub async fn broken_parts(&self) -> Result<Vec<BrokenParts>, Error> {
-        let databases: Vec<_> = TABLES.iter().map(|table| format!("'{}'", table.database)).collect();
-        // The ID of a time partition is its first second.
-        let sql = format!(
-            "SELECT concat(database, '.', table) AS source, count() AS parts, \
-             formatReadableSize(sum(bytes_on_disk)) AS size, \
-             toString(toDateTime(min(toUInt32OrZero(ifNull(partition_id, ''))), 'UTC')) AS first, \
-             toString(toDateTime(max(toUInt32OrZero(ifNull(partition_id, ''))), 'UTC')) AS last, \
-             any(replaceRegexpOne(path, '[^/]+/?$', '')) AS directory FROM system.detached_parts \
-             WHERE startsWith(name, 'broken') AND database IN ({}) GROUP BY source ORDER BY source",
-            databases.join(", ")
-        );
-        let describe = |Detached { source: table, parts, size, first, last, directory }| {
-            let partitions = if last.starts_with("1970") {
-                String::new()
-            } else {
-                format!(" in the partitions from {first} to {last} UTC")
-            };
-            BrokenParts {
-                loss: format!(
-                    "{table} has {parts} damaged part(s){partitions}, of which {size} remain on disk; their \
-                     rows may be missing from query results"
-                ),
-                advice: format!(
-                    "check the disk; then restore the store from a backup, or accept the loss and delete \
-                     {directory}broken*"
-                ),
-            }
+/// Lists the tables that have detached broken parts on the server that responds.
+pub async fn broken_parts(store: &Store) -> Result<Vec<BrokenParts>, Error> {
+    let databases: Vec<_> = TABLES.iter().map(|table| format!("'{}'", table.database)).collect();
+    // The ID of a time partition is its first second.
+    let sql = format!(
+        "SELECT concat(database, '.', table) AS source, count() AS parts, \
+         formatReadableSize(sum(bytes_on_disk)) AS size, \
+         toString(toDateTime(min(toUInt32OrZero(ifNull(partition_id, ''))), 'UTC')) AS first, \
+         toString(toDateTime(max(toUInt32OrZero(ifNull(partition_id, ''))), 'UTC')) AS last, \
+         any(replaceRegexpOne(path, '[^/]+/?$', '')) AS directory FROM system.detached_parts \
+         WHERE startsWith(name, 'broken') AND database IN ({}) GROUP BY source ORDER BY source",
+        databases.join(", ")
+    );
+    let describe = |Detached { source: table, parts, size, first, last, directory }| {
+        let partitions = if last.starts_with("1970") {
+            String::new()
+        } else {
+            format!(" in the partitions from {first} to {last} UTC")
         };
-        Ok(self.select::<Detached>(&sql).await?.into_iter().map(describe).collect())
-    }
+        BrokenParts {
+            loss: format!(
+                "{table} has {parts} damaged part(s){partitions}, of which {size} remain on disk; their \
+                 rows may be missing from query results"
+            ),
+            advice: format!(
+                "check the disk; then restore the store from a backup, or accept the loss and delete \
+                 {directory}broken*"
+            ),
+        }
+    };
+    Ok(store.select::<Detached>(&sql).await?.into_iter().map(describe).collect())
 }

@@ -5,11 +5,11 @@
 //! to see. `summaries` is a job of its own, for samples.
 
 mod late;
-mod open;
+pub(super) mod open;
 mod session;
 mod summaries;
 mod turns;
-mod view;
+pub(super) mod view;
 
 use std::sync::atomic::Ordering;
 
@@ -18,8 +18,11 @@ use metaflow_schema::{Rows, rollup::INPUT_TABLES};
 use tokio::time::Instant;
 
 use super::Store;
+pub use late::report_late_rows;
 use session::Session;
-pub use turns::TURN_SECONDS;
+pub use summaries::summarize_samples;
+pub use turns::{TURN_SECONDS, is_backlog_taken, report_backlog};
+pub use view::follow_view;
 
 /// What all handles of a store share about its rollups.
 #[derive(Debug, Default)]
@@ -57,30 +60,28 @@ impl RollupJob {
         let session = Session::writing(&self.store)?;
         let round = Box::pin(self.job.run(&session, until, arrived)).await?;
         if round.is_sweep && !round.has_backlog {
-            self.store.late_minutes().retain(|_, inserted| *inserted >= started);
+            late::late_minutes(&self.store).retain(|_, inserted| *inserted >= started);
         }
         Ok(round)
     }
 }
 
-impl Store {
-    /// The first minute of the rows for rollups that this process has inserted since the last call.
-    pub fn take_earliest_insert(&self) -> u32 {
-        self.shared.earliest_insert.swap(u32::MAX, Ordering::AcqRel)
-    }
+/// The first minute of the rows for rollups that this process has inserted since the last call.
+pub fn take_earliest_insert(store: &Store) -> u32 {
+    store.shared.earliest_insert.swap(u32::MAX, Ordering::AcqRel)
+}
 
-    pub(super) fn record_insert(&self, rows: &Rows) {
-        if INPUT_TABLES.iter().all(|it| it.number != rows.table().number) {
-            return;
-        }
-        let Some(second) = rows.seconds().min().map(|first| u32::try_from(first).unwrap_or(0)) else {
-            return;
-        };
-        let minute = second / 60 * 60;
-        self.shared.rollups.open.record_insert(second);
-        self.shared.earliest_insert.fetch_min(minute, Ordering::AcqRel);
-        if self.clock().seconds().is_some_and(|now| minute < RollupJob::closed_until(now).0) {
-            self.late_minutes().insert(minute, Instant::now());
-        }
+pub(super) fn record_insert(store: &Store, rows: &Rows) {
+    if INPUT_TABLES.iter().all(|it| it.number != rows.table().number) {
+        return;
+    }
+    let Some(second) = rows.seconds().min().map(|first| u32::try_from(first).unwrap_or(0)) else {
+        return;
+    };
+    let minute = second / 60 * 60;
+    store.shared.rollups.open.record_insert(second);
+    store.shared.earliest_insert.fetch_min(minute, Ordering::AcqRel);
+    if store.clock().seconds().is_some_and(|now| minute < RollupJob::closed_until(now).0) {
+        late::late_minutes(store).insert(minute, Instant::now());
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 pub(super) use history::{Census, DELETIONS_RUN, Partitions};
 pub use history::{Checkpoint, LostRange};
 pub(super) use state::record;
-pub use state::{Debt, Member, Origin, RepairProgress, Role, State, StateRow};
+pub use state::{Debt, Member, Origin, Removal, Removals, RepairProgress, Role, State, StateRow};
 
 /// A node acts on a server's state for this long after it requested it. Repairs rely on that; see
 /// [`SETTLE_TIME`].
@@ -31,6 +31,9 @@ const FRESH_FOR: Duration = Duration::from_secs(6);
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(8);
 /// A replica whose oldest missing insert is older than this is not read.
 const DELAY_SECONDS_MAX: u64 = 5;
+/// For how long writes skip a server that responds but missed one. It doubles with each miss in a row.
+const AVOIDANCE_MIN: Duration = Duration::from_secs(5);
+const AVOIDANCE_MAX: Duration = Duration::from_secs(60);
 /// Healthy repairs fail once or twice, as when a starting node kills its own statements.
 const REPAIR_FAILURES_MIN: u32 = 3;
 
@@ -483,6 +486,15 @@ impl Topology {
         }
         link.empty_since = is_empty.then(|| link.empty_since.unwrap_or(started));
         link.error = Some(reason);
+    }
+
+    /// Has writes skip a server that has failed to take one.
+    pub(super) fn avoid(&mut self, url: &str) {
+        let Some(server) = self.servers.get_mut(url).filter(|it| !it.is_avoided()) else { return };
+        let duration = (AVOIDANCE_MIN * 2_u32.pow(server.link.misses.min(8))).min(AVOIDANCE_MAX);
+        tracing::warn!(url, ?duration, "a store server failed to take a write, avoiding it");
+        server.link.misses += 1;
+        server.link.avoided_until = Some(Instant::now() + duration);
     }
 
     /// Notes that a server has this release's tables.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use metaflow_actors::querier::{Querier, pages::Pages};
 use metaflow_actors::store::Store;
+use metaflow_actors::store::resources;
 use metaflow_api::common::PageRequest;
 use metaflow_api::services::{DetailKind, RequestFigures, TrafficParams};
 use metaflow_query::Request;
@@ -72,7 +73,7 @@ async fn name(store: &Store, version: u64, workloads: &[(u8, &str, &str)]) {
     let rows = Vec::from_iter(workloads.iter().map(row)).join(", ");
     let columns = "kind, key, name, apart, detail, attributes, version";
     store.rows(&format!("INSERT INTO flow_tag.resources ({columns}) VALUES {rows}")).await.unwrap();
-    store.update_shared_names(version).await.unwrap();
+    resources::update_shared_names(&store, version).await.unwrap();
 }
 
 async fn fill(store: &Store) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use metaflow_actors::{
     runtime::demand::Demand,
-    store::{RollupJob, RollupRound, TURN_SECONDS},
+    store::{RollupJob, RollupRound, TURN_SECONDS, rollup},
 };
 use metaflow_query::view::{seconds_to_next_window, window_end};
 use metaflow_schema::rows::BUFFER_SECONDS;
@@ -94,7 +94,7 @@ impl Maintenance {
         let progress = if may_be_behind { self.store.rollup_progress().await } else { None };
         let is_behind = progress.is_some_and(|progress| progress.minutes_until + TAKEOVER_SECONDS < arrived);
         let has_never_run = job.reached == 0 && progress.is_none();
-        if is_behind && self.store.is_backlog_taken() {
+        if is_behind && rollup::is_backlog_taken(&self.store) {
             return Ok(Duration::from_secs(TURN_SECONDS).min(rest_of_minute()));
         }
         if !owns(until) && !is_behind && !has_never_run {
@@ -126,7 +126,7 @@ impl Maintenance {
         if job.settled != Some(until) {
             job.demand.catch_up(|_| true).await;
         }
-        let has_late_rows = self.store.take_earliest_insert() < until;
+        let has_late_rows = rollup::take_earliest_insert(&self.store) < until;
         job.settled = job.settled.filter(|it| *it == until && !has_late_rows && self.store.is_embedded());
         job.settled.is_some()
     }
@@ -142,7 +142,7 @@ impl Maintenance {
         let is_failing = job.failing_since.is_some_and(|since| since.elapsed().as_secs() > TURN_SECONDS);
         tokio::select! {
             round = job.rollups.run_on_arrived(until, arrived) => round,
-            never = self.store.report_backlog(), if is_behind && !is_failing => match never {},
+            never = rollup::report_backlog(&self.store), if is_behind && !is_failing => match never {},
         }
     }
 }

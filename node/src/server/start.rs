@@ -12,7 +12,10 @@ use metaflow_actors::{
     metadata::{dictionary::NodeId, records::Records},
     querier,
     runtime::memory::Memory,
-    store::{self, Credentials, DeletionJournal, Servers, Store},
+    store::{
+        self, Credentials, DeletionJournal, Servers, Store, checkpoints::record_checkpoints, damage,
+        retention, rollup::follow_view,
+    },
 };
 use metaflow_engine::supervisor;
 use tokio::{net::TcpListener, task::JoinHandle};
@@ -180,7 +183,7 @@ fn run_rollups(pipeline: &Pipeline, wiring: &Wiring, own: NodeId, peers: Peers) 
         let rollups = maintenance.clone().roll_up(demand, |until| owns(until / 60), store_lag);
         let windows = maintenance.decide_windows(|until| owns(until / 60));
         let summaries = maintenance.clone().summarize(|hour| owns(hour / 3_600));
-        tokio::join!(rollups, windows, summaries, maintenance.store.follow_view());
+        tokio::join!(rollups, windows, summaries, follow_view(&maintenance.store));
     })
 }
 
@@ -221,7 +224,7 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, wiring: &Wiring)
 /// If the store does not respond, maintenance inherits the retention before it changes any table.
 async fn with_inherited_retention(config: &Config, store: &Store) -> Box<Config> {
     let mut config = Box::new(config.clone());
-    match store.inherit_retention(config.retention.days, &config.retention.unset).await {
+    match retention::inherit_retention(&store, config.retention.days, &config.retention.unset).await {
         Ok(days) => config.retention.days = days,
         Err(error) => tracing::warn!(%error, "failed to read the store's retention"),
     }
@@ -298,7 +301,7 @@ pub(super) async fn read_password(setting: &str, file: Option<&Path>) -> anyhow:
 }
 
 async fn log_broken_parts(store: &Store) {
-    match store.broken_parts().await {
+    match damage::broken_parts(&store).await {
         Ok(tables) => {
             for store::BrokenParts { loss, advice } in tables {
                 tracing::error!(loss, advice, "the store has damaged parts");
@@ -377,7 +380,7 @@ impl StartedNode {
         if let Some(engine) = engine {
             // The last one may be half a minute old.
             if !matches!(
-                tokio::time::timeout(store::PING_TIMEOUT, store.record_checkpoints()).await,
+                tokio::time::timeout(store::PING_TIMEOUT, record_checkpoints(&store)).await,
                 Ok(Ok(()))
             ) {
                 tracing::warn!("failed to record a last checkpoint in the store");

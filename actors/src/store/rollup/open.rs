@@ -36,45 +36,42 @@ impl OpenMinutes {
     }
 }
 
-impl Store {
-    /// Decides for the open minutes, up to a Unix second and for any rows after it. Without new rows, it only
-    /// counts them.
-    pub async fn decide_open_minutes(&self, until: u32) -> anyhow::Result<()> {
-        self.decide(&mut *self.shared.rollups.open.last.lock().await, until).await
-    }
+/// See [`Store::decide_open_minutes`].
+pub(in crate::store) async fn decide_open_minutes(store: &Store, until: u32) -> anyhow::Result<()> {
+    decide(store, &mut *store.shared.rollups.open.last.lock().await, until).await
+}
 
-    /// Has the job decide on an embedded engine's new rows before a Unix second.
-    pub(super) async fn decide_for_reader(&self, until: u32) {
-        if !self.is_embedded() {
-            return;
+/// Has the job decide on an embedded engine's new rows before a Unix second.
+pub(super) async fn decide_for_reader(store: &Store, until: u32) {
+    if !store.is_embedded() {
+        return;
+    }
+    let store = store.clone();
+    // Other readers wait for the same round, so it must outlive this one.
+    let round = tokio::spawn(async move {
+        let open = &store.shared.rollups.open;
+        let mut last = open.last.lock().await;
+        if open.undecided_from.load(Ordering::Acquire) < until
+            && let Err(error) = decide(&store, &mut last, until).await
+        {
+            tracing::warn!(%error, "failed to decide what counts in the open minutes");
         }
-        let store = self.clone();
-        // Other readers wait for the same round, so it must outlive this one.
-        let round = tokio::spawn(async move {
-            let open = &store.shared.rollups.open;
-            let mut last = open.last.lock().await;
-            if open.undecided_from.load(Ordering::Acquire) < until
-                && let Err(error) = store.decide(&mut last, until).await
-            {
-                tracing::warn!(%error, "failed to decide what counts in the open minutes");
-            }
-        });
-        timeout(READER_TIMEOUT, round).await.ok();
-    }
+    });
+    timeout(READER_TIMEOUT, round).await.ok();
+}
 
-    pub(super) fn outdate_open_minutes(&self) {
-        self.shared.rollups.open.is_outdated.store(true, Ordering::Release);
-        self.shared.rollups.open.record_insert(0);
-    }
+pub(super) fn outdate_open_minutes(store: &Store) {
+    store.shared.rollups.open.is_outdated.store(true, Ordering::Release);
+    store.shared.rollups.open.record_insert(0);
+}
 
-    async fn decide(&self, last: &mut Option<Decided>, until: u32) -> anyhow::Result<()> {
-        let open = &self.shared.rollups.open;
-        open.undecided_from.store(u32::MAX, Ordering::Release);
-        let known = last.take().filter(|_| !open.is_outdated.swap(false, Ordering::AcqRel));
-        let decided = Box::pin(async { job::decide(&Session::writing(self)?, known, until).await });
-        let result = timeout(TIMEOUT, decided).await.unwrap_or_else(|_| Err(timed_out(TIMEOUT).into()));
-        // The readers of the next window try again.
-        *last = Some(result.inspect_err(|_| open.record_insert(until))?);
-        Ok(())
-    }
+async fn decide(store: &Store, last: &mut Option<Decided>, until: u32) -> anyhow::Result<()> {
+    let open = &store.shared.rollups.open;
+    open.undecided_from.store(u32::MAX, Ordering::Release);
+    let known = last.take().filter(|_| !open.is_outdated.swap(false, Ordering::AcqRel));
+    let decided = Box::pin(async { job::decide(&Session::writing(store)?, known, until).await });
+    let result = timeout(TIMEOUT, decided).await.unwrap_or_else(|_| Err(timed_out(TIMEOUT).into()));
+    // The readers of the next window try again.
+    *last = Some(result.inspect_err(|_| open.record_insert(until))?);
+    Ok(())
 }

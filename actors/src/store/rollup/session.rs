@@ -7,11 +7,15 @@ use metaflow_counting::store::{Decode, Reach, Rewrite, Shards};
 use metaflow_schema::Table;
 use tokio::time::timeout;
 
+use super::{open, view};
 use crate::store::{
     Error, Store, Topology,
     client::{COMPUTED_INSERT_SETTINGS, timed_out},
     gaps::Part,
-    regions::{MissingShards, Shard, distributed_settings},
+    mirror,
+    regions::{self, MissingShards, Shard},
+    remote::distributed_settings,
+    repair::copy,
 };
 
 /// Limit on one statement.
@@ -49,7 +53,7 @@ impl Session {
         sql: &str,
         visit: &mut (dyn FnMut(T) + Send),
     ) -> Result<(), Error> {
-        let mut rows = self.server.rows_of_shards::<T>(sql, &limits(), &self.missing).await?;
+        let mut rows = regions::rows_of_shards::<T>(&self.server, sql, &limits(), &self.missing).await?;
         let mut count = 0_usize;
         while let Some(row) = rows.try_next().await? {
             visit(row);
@@ -96,15 +100,15 @@ impl metaflow_counting::store::Store for Session {
     }
 
     fn execute<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
-        self.server.insert_selected(sql).err_into().boxed()
+        insert_selected(&self.server, sql).err_into().boxed()
     }
 
     fn across_shards(&self) -> Rewrite {
-        Box::new(self.server.across_shards(&self.missing))
+        Box::new(regions::across_shards(&self.server, &self.missing))
     }
 
     fn across_region(&self) -> Rewrite {
-        Box::new(self.server.across(&self.server.topology().region_shards(), &self.missing))
+        Box::new(regions::across(&self.server, &self.server.topology().region_shards(), &self.missing))
     }
 
     fn insert<'a>(&'a self, table: &'static Table, lines: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
@@ -117,15 +121,15 @@ impl metaflow_counting::store::Store for Session {
         lines: &'a str,
     ) -> BoxFuture<'a, anyhow::Result<()>> {
         let insert = move |server: Store| async move { server.insert_lines(table, lines).await };
-        self.store.mirrored(Part::Rollups.into(), insert).err_into().boxed()
+        mirror::mirrored(&self.store, Part::Rollups.into(), insert).err_into().boxed()
     }
 
     fn share_generations(&self) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let is_replicated = self.store.topology().internal_replication;
             let Some(from) = self.server.pinned.as_ref().filter(|_| !is_replicated) else { return Ok(()) };
-            let copy = |server: Store| async move { server.copy_rollups(from, false).await };
-            Ok(self.store.mirrored_from(from, Part::Rollups.into(), copy).await?)
+            let copy = |server: Store| async move { copy::copy_rollups(&server, from, false).await };
+            Ok(mirror::mirrored_from(&self.store, from, Part::Rollups.into(), copy).await?)
         })
     }
 
@@ -134,33 +138,31 @@ impl metaflow_counting::store::Store for Session {
     }
 
     fn outdate_view(&self) {
-        self.store.outdate_view();
+        view::outdate_view(&self.store);
     }
 
     fn outdate_open_minutes(&self) {
-        self.store.outdate_open_minutes();
+        open::outdate_open_minutes(&self.store);
     }
 }
 
-impl Store {
-    /// Runs a long statement that changes rows, such as an `INSERT` that selects them.
-    pub(super) async fn insert_selected(&self, sql: &str) -> Result<(), Error> {
-        let mut settings = limits();
-        settings.extend(COMPUTED_INSERT_SETTINGS.map(|(name, value)| (name, value.to_owned())));
-        settings.push(("query_id", self.query_id()));
-        if self.is_distributed() {
-            settings.extend(distributed_settings());
-        }
-        // ClickHouse would wait minutes for a server of another shard that hangs.
-        let (topology, mut updates) = (self.topology(), self.shared.topology.subscribe());
-        let mut others = topology.route(&topology.shards(), self.pinned.as_ref()).servers;
-        others.retain(|url| !topology.own_urls().contains(url));
-        let has_lost = |now: &Arc<Topology>| others.iter().any(|url| !now.is_reachable(url));
-        tokio::select! {
-            result = self.execute_within(sql, &settings, STATEMENT_TIMEOUT) => result.map(drop),
-            () = updates.wait_for(has_lost).map(drop) => {
-                Err(Error::Unknown("a server of another shard has stopped responding".to_owned()))
-            }
+/// Runs a long statement that changes rows, such as an `INSERT` that selects them.
+pub(super) async fn insert_selected(store: &Store, sql: &str) -> Result<(), Error> {
+    let mut settings = limits();
+    settings.extend(COMPUTED_INSERT_SETTINGS.map(|(name, value)| (name, value.to_owned())));
+    settings.push(("query_id", store.query_id()));
+    if store.is_distributed() {
+        settings.extend(distributed_settings());
+    }
+    // ClickHouse would wait minutes for a server of another shard that hangs.
+    let (topology, mut updates) = (store.topology(), store.shared.topology.subscribe());
+    let mut others = topology.route(&topology.shards(), store.pinned.as_ref()).servers;
+    others.retain(|url| !topology.own_urls().contains(url));
+    let has_lost = |now: &Arc<Topology>| others.iter().any(|url| !now.is_reachable(url));
+    tokio::select! {
+        result = store.execute_within(sql, &settings, STATEMENT_TIMEOUT) => result.map(drop),
+        () = updates.wait_for(has_lost).map(drop) => {
+            Err(Error::Unknown("a server of another shard has stopped responding".to_owned()))
         }
     }
 }

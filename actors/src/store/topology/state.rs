@@ -7,7 +7,7 @@ use metaflow_engine::regions::Shard;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::history::{DELETIONS_RUN, History, LostRange};
-use crate::store::{Error, Removals, quoted};
+use crate::store::{Error, quoted};
 
 /// A repair whose node has not reported for this long is taken over by another.
 const REPAIR_TIMEOUT_SECONDS: u64 = 15;
@@ -73,6 +73,17 @@ impl Debt {
         Self { is_notice: true, ..self.clone() }
     }
 }
+
+/// An operator's last decision about a node. The greater of two is the later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Removal {
+    pub version: u64,
+    /// False once the node has been readmitted.
+    pub is_removed: bool,
+}
+
+/// By node ID.
+pub type Removals = BTreeMap<u16, Removal>;
 
 /// The open gaps of one debt.
 #[derive(Debug, Clone, PartialEq, Eq)]

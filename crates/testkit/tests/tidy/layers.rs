@@ -76,6 +76,41 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("actors/src/metadata", &["ids", "address_matcher", "records", "dictionary", "resources", "overrides"]),
+    (
+        "actors/src/store",
+        &[
+            "error",
+            "client",
+            "topology",
+            "migrate",
+            "remote",
+            "gaps",
+            "canceled",
+            "damage",
+            "privileges",
+            "removals",
+            "checkpoints",
+            "probes",
+            "health",
+            "regions",
+            "pushes",
+            "fence",
+            "mirror",
+            "lookup",
+            "ranges",
+            "retention",
+            "resources",
+            "space",
+            "members",
+            "repair",
+            "deletion",
+            "deletion_journal",
+            "erasure",
+            "backup",
+            "rollup",
+            "access",
+        ],
+    ),
     ("crates/counting/src", &["sql", "store", "rules", "choice", "sums", "view", "job"]),
     (
         "crates/query/src",
@@ -153,7 +188,7 @@ fn imports<'a>(module: &[&'a str], code: &'a str) -> Vec<Vec<&'a str>> {
     paths
 }
 
-/// The module that each name is from which a crate's root re-exports.
+/// The module that each name is from which their parent re-exports.
 fn reexports(root: &str) -> BTreeMap<&str, &str> {
     let mut paths = Vec::new();
     for mut tree in root.split("\npub use ").skip(1) {
@@ -191,7 +226,9 @@ fn sibling_modules_import_in_one_direction() {
             }
         }
         let prefix = format!("{directory}/");
-        let root = sources.iter().find(|source| source.path == format!("{prefix}lib.rs"));
+        let root = sources
+            .iter()
+            .find(|source| [format!("{prefix}lib.rs"), format!("{directory}.rs")].contains(&source.path));
         let root = root.map_or("", |source| &source.text);
         for source in sources.iter().filter(|source| source.path.starts_with(&prefix) && !source.is_test()) {
             found.extend(violations(directory, order, root, source));
