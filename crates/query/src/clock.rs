@@ -10,7 +10,12 @@ use jiff::{
     tz::{TimeZone, TimeZoneDatabase},
 };
 
-use crate::{Error, Options, Request, StoreView, error::clip, selection::Literal};
+use crate::{
+    error::{Error, clip},
+    request::{Options, Request},
+    selection::Literal,
+    view::StoreView,
+};
 
 /// Numbers below this are Unix seconds. The threshold is the year 5138 in seconds and March 1973 in
 /// milliseconds, so no realistic timestamp is ambiguous.

@@ -14,7 +14,12 @@ use metaflow_schema::{
     tables::{EXEMPLARS, L7_FLOW_LOG, SAMPLES, SERIES, SPANS, summaries::SUMMARIES},
 };
 
-use crate::{Error, Request, Selection, plan, selection::TimeRange};
+use crate::{
+    error::Error,
+    plan,
+    request::Request,
+    selection::{Selection, TimeRange},
+};
 pub use erasure::{ERASED, Erasure, SPAN_METRICS, SPAN_NAME_KEY};
 
 const DAY: u32 = 86_400;

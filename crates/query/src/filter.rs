@@ -14,7 +14,12 @@ use std::{cmp::Ordering, fmt};
 
 use metaflow_schema::catalog;
 
-use crate::{Error, Position, Request, Selection, plan::has_field, selection::Predicate};
+use crate::{
+    error::{Error, Position},
+    plan::has_field,
+    request::Request,
+    selection::{Predicate, Selection},
+};
 pub use condition::{identifier, quoted};
 pub use meaning::{ALIASES, STATUSES, tag_named};
 

@@ -11,9 +11,11 @@ use metaflow_schema::{
 };
 
 use crate::{
-    ROWS_MAX, ResultColumn, Statement,
+    column::ResultColumn,
     deletion::ERASED,
     render::{SQL_BYTES_MAX, Sql, dictionary_entries, packed_ids, resources, text},
+    request::ROWS_MAX,
+    statement::Statement,
 };
 
 /// A `Kind` and an ID.

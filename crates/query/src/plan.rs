@@ -49,14 +49,18 @@ use value::Columns;
 pub(crate) use value::is_text;
 
 use crate::{
-    ColumnKind, Error, Position, ROWS_MAX, Request, ResultColumn, Statement, StoreView,
     clock::Clock,
+    column::{ColumnKind, ResultColumn},
+    error::{Error, Position},
     render::{
         Registry, Sql,
         select::{self, Ordering, Output, Plan},
     },
+    request::{ROWS_MAX, Request},
     rollup::Freshness,
     selection::{Column, Order, Predicate, Selection},
+    statement::Statement,
+    view::StoreView,
 };
 
 /// Each pod costs a block of resources. In a longer list, it is cheaper to read the recent ones first.

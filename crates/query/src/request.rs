@@ -1,6 +1,6 @@
 //! What a query is compiled with, apart from its text and the state of the store.
 
-use crate::Look;
+use crate::look::Look;
 
 /// Row limit for queries without `LIMIT`.
 pub const ROWS_DEFAULT: u64 = 10_000;

@@ -1,6 +1,12 @@
 //! What compiling a query yields.
 
-use crate::{Narrowed, Regexes, ResultColumn, Value, clock::Clock, rollup};
+use crate::{
+    clock::Clock,
+    column::{ResultColumn, Value},
+    look::Narrowed,
+    render::Regexes,
+    rollup,
+};
 
 /// A compiled SQL query.
 #[derive(Debug, Clone, PartialEq)]

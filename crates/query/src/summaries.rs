@@ -12,7 +12,7 @@ use metaflow_schema::tables::{
     telemetry::STALE_MARKER_BITS,
 };
 
-use crate::{ROWS_MAX, Statement};
+use crate::{request::ROWS_MAX, statement::Statement};
 
 pub const INTERVAL_MS: i64 = 300_000;
 

@@ -17,8 +17,7 @@ use super::{
     rate, tag,
 };
 use crate::{
-    Error, Position,
-    error::clip,
+    error::{Error, Position, clip},
     render::{Aggregate, Registry, Sql, counting::is_from, select::Output},
     selection::{Aggregate as Function, Name, Predicate},
 };

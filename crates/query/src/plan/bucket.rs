@@ -6,8 +6,8 @@ use metaflow_schema::Table;
 
 use super::{context::Context, end::End, metric::row_seconds};
 use crate::{
-    Error, Position,
     clock::Clock,
+    error::{Error, Position},
     render::{
         Sql,
         select::{Fill, Output},

@@ -11,10 +11,12 @@ use metaflow_counting::sql::Seconds;
 use metaflow_schema::retention::Signal;
 
 use crate::{
-    Coverage, Error, Position, Regexes, ResultColumn, Statement,
+    column::ResultColumn,
+    error::{Error, Position},
     re2::{compiled_size, disambiguate},
-    render::{SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, id_set, with_constants},
+    render::{Regexes, SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, id_set, with_constants},
     rollup::{Freshness, Retained, hull},
+    statement::{Coverage, Statement},
 };
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.

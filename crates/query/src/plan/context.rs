@@ -11,9 +11,8 @@ use super::{
     tag::{self, Sides},
 };
 use crate::{
-    Error,
     clock::Clock,
-    error::clip,
+    error::{Error, clip},
     render::Sql,
     selection::{Name, Selection},
 };

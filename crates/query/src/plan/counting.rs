@@ -25,7 +25,7 @@ use super::{
     spans, tag,
 };
 use crate::{
-    format_time,
+    clock::format_time,
     render::{Registry, Sql, counting::Counts, select::Plan, text},
     rollup::{Freshness, Progress},
 };

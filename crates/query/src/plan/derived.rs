@@ -7,8 +7,9 @@ use super::{
     value,
 };
 use crate::{
-    ColumnKind, Error, Position,
     clock::Clock,
+    column::ColumnKind,
+    error::{Error, Position},
     relation::{Derived, FillStep, Join, WithFill},
     render::{
         Aggregate, Sql,

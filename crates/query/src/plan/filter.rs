@@ -20,9 +20,8 @@ use super::{
     value,
 };
 use crate::{
-    Error,
     clock::Clock,
-    error::clip,
+    error::{Error, clip},
     render::Sql,
     selection::{Column, Expr, ExprKind, Predicate, Relation, call::Callee},
 };

@@ -5,7 +5,7 @@ use super::{
     tag::{self, Sides},
 };
 use crate::{
-    ColumnKind,
+    column::ColumnKind,
     render::{Registry, Sql, select::Output},
 };
 

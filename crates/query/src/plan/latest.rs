@@ -8,8 +8,9 @@ use metaflow_schema::{Table, tables::LOGS};
 
 use super::range::{self, first_stored};
 use crate::{
-    Look, Narrowed, ROWS_DEFAULT, Request,
     clock::Clock,
+    look::{Look, Narrowed},
+    request::{ROWS_DEFAULT, Request},
     selection::{Expr, ExprKind, Operator, Selection, field},
 };
 

@@ -17,11 +17,13 @@ use super::{
     tag::{self, Sides},
 };
 use crate::{
-    Error, ROWS_DEFAULT, Request, ResultColumn, Selection, Statement,
     clock::Clock,
-    error::clip,
+    column::ResultColumn,
+    error::{Error, clip},
     render::{Registry, Sql, attribute_text, listing, source_of, text},
-    selection::{Expr, ExprKind, Name, Predicate, Relation, field},
+    request::{ROWS_DEFAULT, Request},
+    selection::{Expr, ExprKind, Name, Predicate, Relation, Selection, field},
+    statement::Statement,
 };
 
 pub(crate) use listing::Page;

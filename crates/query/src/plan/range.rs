@@ -12,9 +12,9 @@ use metaflow_schema::{
 
 use super::budget::Budget;
 use crate::{
-    Error, Request,
     clock::Clock,
-    error::{clip, nearest},
+    error::{Error, clip, nearest},
+    request::Request,
     rollup::Retained,
     selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
 };

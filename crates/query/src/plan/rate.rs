@@ -15,9 +15,10 @@ use super::{
     tag,
 };
 use crate::{
-    Coverage, Position,
+    error::Position,
     render::{Registry, Sql},
     selection::{Expr, ExprKind, Predicate},
+    statement::Coverage,
 };
 
 /// The seconds that a group covers: its part of its bucket or of its rows' interval, else the query's

@@ -13,8 +13,9 @@ use super::{
     metric, tag,
 };
 use crate::{
-    ColumnKind, Error,
     clock::Clock,
+    column::ColumnKind,
+    error::Error,
     render::select::Output,
     selection::{Expr, ExprKind},
 };

@@ -17,9 +17,10 @@ use metaflow_schema::{
 
 use super::{context::Context, counting::utc, needs::Needs};
 use crate::{
-    ROWS_DEFAULT, Selection,
     render::{Registry, Sql, counting::ListedCallers},
+    request::ROWS_DEFAULT,
     rollup::Freshness,
+    selection::Selection,
 };
 
 /// How long after a client's span its server's may arrive. SDKs and collectors each batch for some seconds.

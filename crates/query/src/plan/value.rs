@@ -14,9 +14,11 @@ use super::{
     tag::{self, Sides},
 };
 use crate::{
-    ColumnKind, Error, Position, ROWS_DEFAULT,
+    column::ColumnKind,
+    error::{Error, Position},
     functions::Signature,
     render::{Aggregate, Registry, Sql, select::Output},
+    request::ROWS_DEFAULT,
     selection::{
         Arithmetic, Expr, ExprKind, Literal, Name, Scalar,
         call::{Aggregation, Call, Callee},

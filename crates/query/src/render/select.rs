@@ -3,7 +3,7 @@
 use metaflow_schema::{Table, catalog::TagValue};
 
 use super::{Layer, Registry, Sql, Writer, derived};
-use crate::ColumnKind;
+use crate::column::ColumnKind;
 
 /// The limit of a query that has none.
 pub(crate) const UNLIMITED: u64 = u64::MAX;

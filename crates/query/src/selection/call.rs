@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Expr, ExprKind, Literal, Predicate, Step};
 pub(crate) use crate::render::derived::{Frame, Subquery};
 use crate::{
-    Position,
+    error::Position,
     functions::{AGGREGATES, Function, SCALARS},
 };
 

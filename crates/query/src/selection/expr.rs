@@ -1,7 +1,7 @@
 //! The values that a selection can return, group by, sort by or compare.
 
 use super::{Call, Predicate};
-use crate::Position;
+use crate::error::Position;
 
 /// A value, and where it appears in the query text. Compilation is recursive, so a front end that builds
 /// expressions from untrusted input must limit their depth.

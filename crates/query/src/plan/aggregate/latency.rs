@@ -5,7 +5,7 @@ use metaflow_schema::metrics::Source;
 
 use super::Aggregates;
 use crate::{
-    Error, Position,
+    error::{Error, Position},
     plan::{
         metric::{Histogram, Samples, TableMetric, counted, plain, positive},
         value::number,

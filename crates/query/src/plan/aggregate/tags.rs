@@ -8,7 +8,7 @@ use metaflow_schema::{catalog::TagValue, enums::Kind};
 
 use super::Aggregates;
 use crate::{
-    Error,
+    error::Error,
     plan::{
         attribute::{self, Attribute},
         keys,

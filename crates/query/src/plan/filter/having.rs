@@ -3,7 +3,8 @@
 
 use super::{Comparison, Subjects, compare::symbol, has_plain_names};
 use crate::{
-    ColumnKind, Error,
+    column::ColumnKind,
+    error::Error,
     plan::{is_determined_by, value::Columns},
     render::{Sql, select::Output},
     selection::{Expr, ExprKind, Predicate, Relation},
