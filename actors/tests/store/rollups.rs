@@ -18,7 +18,7 @@ use metaflow_testkit::until;
 
 use crate::{
     decoding::rows,
-    kit::{self, NEW_YEAR, query_result, roll_up},
+    kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large},
 };
 
 /// Three hours of traffic end ten minutes before the queries.
@@ -217,6 +217,23 @@ async fn links_whose_sides_agree_or_that_have_only_one_are_compared_in_one_pass(
 }
 
 #[tokio::test]
+async fn a_minute_stays_open_until_its_rows_have_arrived_but_is_not_opened_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let sql = format!(
+        "INSERT INTO flow_metrics.`application_map.1s` (time, server_key, client_key, request, \
+         observation_point) SELECT {START} + number, 8, 5, 1, 4 FROM numbers(120)"
+    );
+    cell(&store, &sql).await;
+    let mut job = RollupJob::new(store.clone());
+    for (arrived, minutes, reached) in [(60, 1, 60), (0, 0, 60), (120, 1, 120)] {
+        let round = job.run_on_arrived(START + 120, START + arrived).await.unwrap();
+        assert_eq!((round.minutes, round.progress.minutes_until), (minutes, START + reached), "{arrived}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn a_large_fleet_compares_its_sides_by_the_per_minute_rows() {
     const ROWS: u64 = 60_000;
     let dir = tempfile::tempdir().unwrap();
@@ -232,7 +249,7 @@ async fn a_large_fleet_compares_its_sides_by_the_per_minute_rows() {
         cell(&store, &sql).await;
     }
     let before = kit::rows_read(&store).await;
-    RollupJob::new(store.clone()).run(START + 60).await.unwrap();
+    RollupJob::new(store.clone()).with_second_rows_max(0).run(START + 60).await.unwrap();
     // Both passes over the per-second rows only count them.
     assert_eq!((kit::rows_read(&store).await - before) / ROWS, 2);
     let raw = "SELECT Sum(request) FROM application.1s WHERE server_key > 0";
@@ -258,7 +275,7 @@ async fn per_second_rows_count_where_the_per_minute_rows_have_other_links() {
             let table = format!("flow_metrics.`application_map.{interval}`");
             cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES {rows}")).await;
         }
-        roll_up(&store, UNTIL).await;
+        roll_up_large(&store, UNTIL).await;
         let raw = format!("SELECT Sum(request) FROM application.1s WHERE server_key > 0 AND time = {time}");
         assert_eq!(query_result(&store, &raw).await, [["7"]], "{name}");
     }
@@ -277,7 +294,7 @@ async fn a_timeout_that_only_per_second_rows_have_keeps_the_late_response_from_c
             let table = format!("flow_metrics.`application_map.{interval}`");
             cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES (70, 5, 1, {row})")).await;
         }
-        roll_up(&store, START + until).await;
+        roll_up_large(&store, START + until).await;
     }
     let range = format!("time >= {START} AND time < {START} + 480");
     let raw = format!("SELECT Sum(request) FROM application_map.1s WHERE {range} AND pid_0 = 0");
