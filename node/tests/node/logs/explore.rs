@@ -19,6 +19,8 @@ const ROWS: usize = 60;
 const SECONDS: u64 = 12;
 const PAGE_ROWS: usize = 25;
 const CASES_PER_SIGNAL: usize = 2;
+/// How much longer each request takes for its client than for its server.
+const NETWORK_MICROS: u64 = 7;
 
 /// What each signal's rows are made of: a second, one of two names, a duration, and whether it failed.
 type Row = (u64, usize, u64, bool);
@@ -104,27 +106,29 @@ pub(super) async fn check(node: &Node) {
 }
 
 async fn send(node: &Node, start: u64, rows: &[Row]) {
-    let cells = |value: &dyn Fn(&Row) -> u64| Vec::from_iter(rows.iter().map(value));
+    let cells = |value: &dyn Fn(&Row) -> u64| Vec::from_iter(rows.iter().map(value)).repeat(2);
+    let by_side = |server: u64, client: u64| [[server; ROWS], [client; ROWS]].concat();
+    let durations = rows.iter().map(|row| row.2).chain(rows.iter().map(|row| row.2 + NETWORK_MICROS));
     let micros = |row: &Row| (start + row.0) * 1_000_000;
     let columns = Columns {
         strings: ["", "/cart", "/pay"].map(str::to_owned).to_vec(),
         addresses: vec![vec![10, 0, 0, 1]],
         elements: vec![],
         cells: L7_FLOW_LOG.cells([
-            ("observation_point", cells(&|_| 2)),
+            ("observation_point", by_side(2, 1)),
             ("l7_protocol", cells(&|_| 20)),
             ("l7_type", cells(&|_| 2)),
-            ("req_tcp_seq", (1..=ROWS as u64).collect()),
+            ("req_tcp_seq", Vec::from_iter(1..=ROWS as u64).repeat(2)),
             ("start_time", cells(&micros)),
             ("time", cells(&|row| micros(row) + row.2)),
-            ("response_duration", cells(&|row| row.2)),
+            ("response_duration", durations.collect()),
             ("endpoint_id", cells(&|row| 1 + row.1 as u64)),
             ("response_status", cells(&|row| if row.3 { 3 } else { 0 })),
             ("response_code", cells(&|row| zigzag(if row.3 { 500 } else { 200 }))),
         ]),
     };
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
-    sender.send(encode_batch(agent_id, 1, &L7_FLOW_LOG, ROWS as u32, &columns)).await.unwrap();
+    sender.send(encode_batch(agent_id, 1, &L7_FLOW_LOG, 2 * ROWS as u32, &columns)).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, 1)).await;
     let attribute = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
     let resource = json!({ "attributes": [attribute("service.name", "till"), attribute("site", "a")] });
@@ -213,6 +217,10 @@ async fn check_rows(node: &Node, range: &Value) {
             assert_eq!(stated_rows(node, &around).await.len(), 4);
         }
     }
+    let sides = with(range, json!({ "signal": "requests", "fields": ["duration", "other_duration"] }));
+    let sides = explore(node, "rows", sides).await;
+    let network = |row: &Value| Some(row["values"][1].as_u64()? - row["values"][0].as_u64()?);
+    assert_eq!(Vec::from_iter(items(&sides["rows"]).iter().map(network)), [Some(NETWORK_MICROS); ROWS]);
     let errors = with(range, json!({ "signal": "spans", "area": { "only_errors": true } }));
     let comparison = explore(node, "comparison", errors).await;
     assert_eq!(comparison["differences"][0]["term"], "attribute.shelf=top", "{comparison}");
