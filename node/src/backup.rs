@@ -127,7 +127,7 @@ impl Backups {
             Manifest { created: time, has_rows: !without_rows, shards: numbers, ..self.manifest.clone() };
         // The store follows the node with the longest setting.
         for (_, location) in &shards {
-            for (signal, days, _) in retention::recorded_retention(&location.server()).await? {
+            for (signal, days, _) in retention::recorded_retention(location.server()).await? {
                 manifest
                     .retention_days
                     .entry(signal.name().to_owned())

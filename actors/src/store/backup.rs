@@ -23,7 +23,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Error, Store, client, number, qualified, quoted,
+    Error, Store, client, qualified, quoted,
     regions::Shard,
     retention::{self, SYSTEM_NAME, expiring_tables},
 };

@@ -123,7 +123,7 @@ fn all_servers(store: &Store, sql: &str) -> Result<Vec<(Store, String)>, Error> 
 
 async fn record(servers: &[(Store, String)], id: u64, statements: &[String]) -> Result<(), Error> {
     for (server, _) in servers {
-        deletions::record_deletion(&server, id, statements).await?;
+        deletions::record_deletion(server, id, statements).await?;
     }
     Ok(())
 }

@@ -9,7 +9,6 @@ use serde::Deserialize;
 use super::{
     Error, Store,
     regions::{self, MissingShards},
-    row,
 };
 
 /// Series with larger labels are not returned. Other back ends refuse far smaller ones.

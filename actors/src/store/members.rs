@@ -98,7 +98,7 @@ impl Upkeep {
             return Ok(());
         }
         let store = &self.store;
-        let responses = join_all(self.unresolved.keys().map(|url| identify(&store, url))).await;
+        let responses = join_all(self.unresolved.keys().map(|url| identify(store, url))).await;
         self.next_attempt = Instant::now() + RESOLVE_INTERVAL;
         for (endpoint, response) in self.unresolved.clone().into_keys().zip(responses) {
             let Identity { url, is_relayed, state } = match response {
@@ -115,7 +115,7 @@ impl Upkeep {
             });
             store.topology().check_own(&url, state.as_ref())?;
             if self.is_only_url && !store.topology().servers.contains_key(&url) {
-                probes::probe_own_shard(&store).await;
+                probes::probe_own_shard(store).await;
                 store.update(Topology::remove_lone_server);
             }
             store.update(|topology| {
@@ -128,7 +128,7 @@ impl Upkeep {
                     .entry(url.clone())
                     .and_modify(|it| it.link.endpoint = Some(endpoint.clone()));
             });
-            probes::probe(&store, &url).await;
+            probes::probe(store, &url).await;
             self.unresolved.remove(&endpoint);
         }
         Ok(())

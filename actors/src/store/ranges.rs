@@ -11,7 +11,7 @@ use std::{
 
 use metaflow_schema::ddl::ID_RANGES;
 
-use super::{Error, REPLICAS_MAX, Store, Topology, gaps::Part, mirror, number};
+use super::{Error, REPLICAS_MAX, Store, Topology, gaps::Part, mirror};
 use crate::metadata::dictionary::{ClaimStore, NodeId};
 
 /// Stands for the claims that an arbiter may have granted to others.

@@ -26,11 +26,10 @@ pub(super) use deletions::RecordedDeletion;
 use super::{
     Error, Extent, Store,
     gaps::{self, Gap, Part, partition_around},
-    number,
     probes::{self, cause},
     regions::Shard,
     remote::PROBE_TIMEOUT_MAX,
-    row, space,
+    space,
     topology::{Debt, Origin, RepairProgress, Role, SETTLE_TIME, Server, Topology, record},
 };
 
@@ -89,7 +88,7 @@ impl Repairs {
             }
             if !is_taken
                 && topology.can_repair(url)
-                && let Err(error) = repair(&store, url, report).await
+                && let Err(error) = repair(store, url, report).await
             {
                 tracing::warn!(url, error = cause(&error), "failed to repair a store server, retrying");
                 sleep(RETRY_INTERVAL).await;
@@ -140,7 +139,7 @@ impl Repairs {
         }
         for (target, has) in &servers {
             for (source, rows) in servers.iter().filter(|(source, _)| source != target) {
-                deletions::exchange_deletions(&store, target, source).await?;
+                deletions::exchange_deletions(store, target, source).await?;
                 let differing = rows.iter().filter(|(key, rows)| **rows > 0 && has.get(key) != Some(rows));
                 let differing =
                     differing.map(|(&(part, start, end), _)| Extent { part, seconds: start..end });

@@ -33,7 +33,7 @@ async fn fill(store: &Store) {
     ] {
         store.rows(sql).await.unwrap();
     }
-    resources::update_shared_names(&store, 0).await.unwrap();
+    resources::update_shared_names(store, 0).await.unwrap();
 }
 
 pub(crate) async fn rows(querier: &Querier<impl QueryBackend>, query: &str) -> Value {

@@ -74,7 +74,7 @@ async fn insert_churn(store: &Store) {
         ),
     ];
     execute(store, &statements).await;
-    resources::update_shared_names(&store, 0).await.unwrap();
+    resources::update_shared_names(store, 0).await.unwrap();
 }
 
 /// A few lines that stand out, in several blocks.
@@ -188,7 +188,7 @@ async fn insert_pods_in_use(store: &Store) {
             execute(store, &[&sql]).await;
         }
     }
-    resources::update_shared_names(&store, version(0)).await.unwrap();
+    resources::update_shared_names(store, version(0)).await.unwrap();
 }
 
 #[tokio::test]

@@ -73,7 +73,7 @@ async fn name(store: &Store, version: u64, workloads: &[(u8, &str, &str)]) {
     let rows = Vec::from_iter(workloads.iter().map(row)).join(", ");
     let columns = "kind, key, name, apart, detail, attributes, version";
     store.rows(&format!("INSERT INTO flow_tag.resources ({columns}) VALUES {rows}")).await.unwrap();
-    resources::update_shared_names(&store, version).await.unwrap();
+    resources::update_shared_names(store, version).await.unwrap();
 }
 
 async fn fill(store: &Store) {

@@ -145,7 +145,7 @@ async fn store_resources(store: &Store) {
         }
     }
     store.rows(&format!("INSERT INTO flow_tag.dictionary VALUES {}", ids.join(","))).await.unwrap();
-    resources::put_resources(&store, &resources, 1).await.unwrap();
+    resources::put_resources(store, &resources, 1).await.unwrap();
 }
 
 /// Stores the same rows twice: with IDs and with plain strings.

@@ -24,8 +24,8 @@ fn resource(kind: Kind, key: &str, name: &str, disambiguator: &str, detail: &str
 }
 
 async fn put(store: &Store, version: u64, resources: &[Resource]) {
-    resources::put_resources(&store, resources, version).await.unwrap();
-    resources::update_shared_names(&store, version).await.unwrap();
+    resources::put_resources(store, resources, version).await.unwrap();
+    resources::update_shared_names(store, version).await.unwrap();
 }
 
 /// The display names that query results show for all IDs of a kind.

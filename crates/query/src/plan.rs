@@ -33,7 +33,6 @@ mod stored_counts;
 mod tag;
 mod value;
 
-use metaflow_counting::rules::Side;
 use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric, rollup::Rollup};
 
 use budget::Budget;
@@ -54,7 +53,7 @@ use crate::{
     error::{Error, Position},
     render::{
         Registry, Sql,
-        select::{self, Ordering, Output, Plan},
+        select::{self, Ordering, Plan},
     },
     request::{ROWS_MAX, Request},
     rollup::Freshness,

@@ -71,7 +71,7 @@ pub(crate) async fn save(store: &Store, records: &Records) -> anyhow::Result<()>
 
 /// Uses the servers that a backup would use.
 async fn set_mark(store: &Store, name: &str) -> Result<(), store::Error> {
-    for (shard, server) in backup::backup_servers(&store)? {
+    for (shard, server) in backup::backup_servers(store)? {
         BackupLocation::find(server, &shard).await?.set_mark(name).await?;
     }
     Ok(())

@@ -49,7 +49,7 @@ pub(crate) fn apply(settings: &SettingsMap, store: &Store, membership: &Membersh
 
 /// All decisions that this node knows of.
 pub(crate) fn known(settings: &SettingsMap, store: &Store) -> Removals {
-    removals::removals(&store, from_settings(settings))
+    removals::removals(store, from_settings(settings))
 }
 
 /// Removes or readmits a node. Blocks until that is durable, and returns the records for the other nodes.

@@ -157,7 +157,7 @@ async fn rows(store: &Store, after: (u8, u32), upto: (u8, u32)) -> Result<Stored
 }
 
 async fn read_region(store: &Store, sql: &str) -> Result<Vec<Vec<String>>, InspectError> {
-    let rows = async { store.rows(&across_whole_region(&store, sql)?).await };
+    let rows = async { store.rows(&across_whole_region(store, sql)?).await };
     rows.await.map_err(|error| InspectError::Unavailable(error.to_string()))
 }
 

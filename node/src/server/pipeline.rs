@@ -407,7 +407,7 @@ async fn try_collect_garbage(
     }
     // After a clock jump, entries that are in use would look expired.
     if in_store && before.is_some_and(|before| before + 1 == epoch) {
-        delete_expired(&store, epoch, clock::milliseconds().saturating_sub(METADATA_GRACE_MS)).await?;
+        delete_expired(store, epoch, clock::milliseconds().saturating_sub(METADATA_GRACE_MS)).await?;
     }
     let (mut after, mut forgotten) = ((0, 0), 0);
     loop {
@@ -418,7 +418,7 @@ async fn try_collect_garbage(
         // Entries that are not stored yet are still in flight.
         let stored = some.iter().filter(|(entry, is_stored)| *is_stored && entry.kind.is_collectable());
         let stored: Vec<(Kind, u32)> = stored.map(|(entry, _)| (entry.kind, entry.id)).collect();
-        let dropped = dropped_ids(&store, &stored).await?;
+        let dropped = dropped_ids(store, &stored).await?;
         forgotten += dropped.len();
         let names = dictionary.clone();
         tokio::task::spawn_blocking(move || names.remove_dropped(&dropped)).await??;

@@ -61,7 +61,7 @@ impl KnownStore {
     /// Whether the store has all that this node has written, as far as is known.
     pub(super) async fn is_intact(known: Option<&Self>, store: &Store) -> bool {
         let Some(known) = known else { return true };
-        health::fingerprint(&store)
+        health::fingerprint(store)
             .await
             .is_ok_and(|found| found.is_some_and(|found| !known.needs_repair(&found)))
     }

@@ -107,7 +107,7 @@ fn shared_names_pause(start: Instant) -> Duration {
 
 /// Returns whether it is complete, and need not be repeated.
 async fn update_shared_names(store: &Store, version: u64) -> bool {
-    resources::update_shared_names(&store, version).await.unwrap_or_else(|error| {
+    resources::update_shared_names(store, version).await.unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to record shared names, retrying");
         false
     })
@@ -145,7 +145,7 @@ async fn store_all(resources: &Resources, store: &Store) -> Result<(), store::Er
         if some.is_empty() {
             break;
         }
-        if let Err(error) = resources::put_resources(&store, &some, clock::milliseconds()).await {
+        if let Err(error) = resources::put_resources(store, &some, clock::milliseconds()).await {
             resources.requeue(some);
             return Err(error);
         }
@@ -156,7 +156,7 @@ async fn store_all(resources: &Resources, store: &Store) -> Result<(), store::Er
         if ended.is_empty() {
             return Ok(());
         }
-        if let Err(error) = resources::end_resources(&store, &ended, clock::milliseconds()).await {
+        if let Err(error) = resources::end_resources(store, &ended, clock::milliseconds()).await {
             resources.requeue_ended(ended);
             return Err(error);
         }
@@ -261,7 +261,7 @@ async fn expire(controller: &Controller, store: &Store, minute: u32) -> anyhow::
         let active = sources.filter(|source| source.assignee != Assignee::Nobody).map(|source| source.name);
         // The node's clock may be wrong by months.
         let now = u64::from(store.seconds().await?) * 1_000;
-        resources::mark_providers_active(&store, &active.collect::<Vec<_>>(), now).await?;
+        resources::mark_providers_active(store, &active.collect::<Vec<_>>(), now).await?;
     }
     Ok(())
 }

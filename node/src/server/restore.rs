@@ -163,16 +163,16 @@ impl Restore<'_> {
         server.migrate().await.context("failed to create ClickHouse tables")?;
         let start = if manifest.has_rows { manifest.created } else { 0 };
         let end = clock::seconds().max(start) + 1;
-        checkpoints::record_restore(&server, start..end)
+        checkpoints::record_restore(server, start..end)
             .await
             .context("failed to record the time that is lost")?;
         if let Some(mut upkeep) = upkeep {
             // The server with data gets the shard's origin, and nodes seed the others from it.
             shards::join(&mut upkeep, store, || {}).await?;
         }
-        resume_expiry(&server, config.node_id, config.retention.days).await?;
-        skip_id_ranges(&server).await.context("failed to reserve ID ranges")?;
-        Ok(used_tables(&server).await?)
+        resume_expiry(server, config.node_id, config.retention.days).await?;
+        skip_id_ranges(server).await.context("failed to reserve ID ranges")?;
+        Ok(used_tables(server).await?)
     }
 
     /// The state appears whole or not at all, so that a later attempt does not keep half of it.

@@ -58,11 +58,11 @@ pub(super) async fn follow(
     let mut follower =
         Follower { store: store.clone(), membership: Arc::clone(membership), upkeep, file, saved };
     follower.step().await;
-    probes::probe_reader(&store).await;
-    probes::probe_other_shards(&store).await;
-    removals::ensure_admitted(&store)?;
+    probes::probe_reader(store).await;
+    probes::probe_other_shards(store).await;
+    removals::ensure_admitted(store)?;
     check_node_id(store, config.node_id).await?;
-    let (late_rows, store, membership) = (report_late_rows(&store), store.clone(), Arc::clone(membership));
+    let (late_rows, store, membership) = (report_late_rows(store), store.clone(), Arc::clone(membership));
     Ok(tokio::spawn(async move {
         tokio::join!(
             probes::follow_servers(&store),
@@ -79,7 +79,7 @@ pub(super) async fn follow(
 /// Waits until a server of the shard is ready, and calls `waiting` while none is.
 pub(super) async fn join(upkeep: &mut Upkeep, store: &Store, waiting: impl Fn()) -> anyhow::Result<()> {
     loop {
-        probes::probe_own_shard(&store).await;
+        probes::probe_own_shard(store).await;
         let result = upkeep.run().await;
         if let Err(error @ (Error::Setup(_) | Error::Refused { .. })) = result {
             return Err(error).context("failed to set up the store");
@@ -185,7 +185,7 @@ async fn compare(store: &Store, membership: &Membership) {
 /// Refuses a new node whose ID another shard has used. Gossip only detects nodes that run at the same time,
 /// and only after both have allocated IDs. A region must be able to start nodes while it is cut off.
 async fn check_node_id(store: &Store, node_id: u16) -> anyhow::Result<()> {
-    match probes::shard_using(&store, node_id).await {
+    match probes::shard_using(store, node_id).await {
         Ok(None) => {}
         Ok(Some(Shard { region, number })) => bail!(
             "node_id {node_id} has already been used in region {region:?} (shard {number}), so their \

@@ -224,7 +224,7 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, wiring: &Wiring)
 /// If the store does not respond, maintenance inherits the retention before it changes any table.
 async fn with_inherited_retention(config: &Config, store: &Store) -> Box<Config> {
     let mut config = Box::new(config.clone());
-    match retention::inherit_retention(&store, config.retention.days, &config.retention.unset).await {
+    match retention::inherit_retention(store, config.retention.days, &config.retention.unset).await {
         Ok(days) => config.retention.days = days,
         Err(error) => tracing::warn!(%error, "failed to read the store's retention"),
     }
@@ -301,7 +301,7 @@ pub(super) async fn read_password(setting: &str, file: Option<&Path>) -> anyhow:
 }
 
 async fn log_broken_parts(store: &Store) {
-    match damage::broken_parts(&store).await {
+    match damage::broken_parts(store).await {
         Ok(tables) => {
             for store::BrokenParts { loss, advice } in tables {
                 tracing::error!(loss, advice, "the store has damaged parts");

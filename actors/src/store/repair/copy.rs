@@ -29,7 +29,7 @@ use crate::{
         gaps::{Part, partition_around},
         qualified,
         remote::{distributed_settings, owned},
-        retention, tuples,
+        retention,
     },
 };
 

@@ -99,6 +99,7 @@ impl Source {
     pub(crate) fn all() -> [Self; 2] {
         [Self::requests(), Self::unparsed_connections()]
     }
+
     /// Datagrams match only on one link, because a resolver may send the same query to several servers.
     fn requests() -> Self {
         Self {

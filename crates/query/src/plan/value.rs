@@ -4,7 +4,7 @@ use metaflow_schema::{catalog::TagValue, enums::ResponseStatus};
 
 use super::{
     aggregate::Aggregates,
-    attribute, bucket,
+    attribute,
     compute::{self, TimeUnit, Values as _},
     context::Context,
     keys,

@@ -25,6 +25,6 @@ pub(super) fn overdue(store: &Store, querier: &Querier<Store>) -> Option<Check> 
     let found = "in the last ten minutes, ClickHouse kept running a query long after it was canceled";
     let advice = "such a query keeps its slot until it ends; the node restarts embedded ClickHouse for that, \
                   and on another server, look for it in system.processes and restart the server";
-    canceled::had_overdue_query(&store)
+    canceled::had_overdue_query(store)
         .then(|| Check::warn("overdue queries", found.to_owned() + &suspended.concat(), advice))
 }

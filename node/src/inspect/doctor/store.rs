@@ -104,7 +104,7 @@ async fn servers(store: &Store) -> Vec<Check> {
     for server in &servers {
         if servers.len() > 1 || members::is_filling(server) {
             let is_cut_off = server.state == StoreState::Unreachable
-                && probes::is_reached_by_mirror(&store, &server.url).await;
+                && probes::is_reached_by_mirror(store, &server.url).await;
             checks.push(judge_server(server, is_cut_off));
         }
     }
@@ -168,7 +168,7 @@ async fn broken_parts(store: &Store) -> Vec<Check> {
         let advice = rules::system_table_advice("detached_parts", &error);
         vec![Check::warn(NAME, format!("failed to check for damaged parts: {error}"), advice)]
     };
-    match with_store_timeout(damage::broken_parts(&store)).await {
+    match with_store_timeout(damage::broken_parts(store)).await {
         Ok(tables) if tables.is_empty() => vec![Check::ok(NAME, "no damaged parts were found")],
         Ok(tables) => tables.into_iter().map(|table| Check::fail(NAME, table.loss, table.advice)).collect(),
         Err(error) => unknown(error),

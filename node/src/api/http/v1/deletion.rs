@@ -52,7 +52,7 @@ async fn delete(
         let quotes = quotes(&fleet, 0..=u32::MAX).await?;
         let values = find(&store, &Erasure::like(&pattern, &quotes)).await?;
         if !dry_run {
-            erase(&store, &fleet, &values).await?;
+            erase_everywhere(&store, &fleet, &values).await?;
             let forgotten = inspect::forget_deleted(&services.inspector, vec![]).await;
             forgotten.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
         }
@@ -95,7 +95,7 @@ async fn delete(
         note += &format!("; {count} tag values that nothing else has, such as endpoints, {verb} erased");
     }
     if !dry_run {
-        erase(&store, &fleet, &values).await?;
+        erase_everywhere(&store, &fleet, &values).await?;
         let tables = deletion.targets.iter().map(|target| target.table.number).collect();
         let missed = inspect::forget_deleted(&services.inspector, tables).await;
         let missed = missed.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
@@ -131,18 +131,18 @@ async fn quotes(fleet: &Fleet, time: RangeInclusive<u32>) -> Result<Vec<String>,
 }
 
 async fn find(store: &Store, erasure: &Erasure) -> Result<Erasable, Response> {
-    find_erasable(&store, erasure)
+    find_erasable(store, erasure)
         .await
         .map_err(|error| server_error(&format!("nothing was deleted: {error}")))
 }
 
 /// The nodes come first, so that none writes a value to the store again.
-async fn erase(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Response> {
+async fn erase_everywhere(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Response> {
     if values.count() == 0 {
         return Ok(());
     }
-    let erase = async {
-        let names = [values_of(&store, &values.ids).await?, values.quotes.clone()].concat();
+    let erased = async {
+        let names = [values_of(store, &values.ids).await?, values.quotes.clone()].concat();
         let edited = History::of(fleet).run(move |history| history.erase(names)).await;
         fleet.peers.broadcast(edited.map_err(anyhow::Error::msg)?).await;
         let (dictionary, ids) = (fleet.dictionary.clone(), values.ids.clone());
@@ -153,9 +153,9 @@ async fn erase(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Re
         };
         // A node that does not respond gets the records when it is back.
         fleet.peers.broadcast(tokio::task::spawn_blocking(forget).await??).await;
-        anyhow::Ok(erase(&store, values).await?)
+        anyhow::Ok(erase(store, values).await?)
     };
-    erase.await.map_err(|error| {
+    erased.await.map_err(|error| {
         server_error(&format!(
             "some tag values may remain; run `ctl delete {TAG_VALUES}` for them: {error:#}"
         ))

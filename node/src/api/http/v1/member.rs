@@ -178,7 +178,7 @@ async fn decide(
     let written = written.map_err(|error| server_error(&error.to_string()))?;
     let written = written.map_err(|error| server_error(&error.to_string()))?;
     let known = removals::apply(&records.settings().borrow(), store, &cluster.membership);
-    let (missing, recorded) = tokio::join!(fleet.peers.broadcast(written), record_removals(&store, &known));
+    let (missing, recorded) = tokio::join!(fleet.peers.broadcast(written), record_removals(store, &known));
     for member in cluster.view().live().filter(|member| member.node_id != node_id) {
         let name = member.metadata.name.clone();
         match missing.iter().find(|it| it.node_id == member.node_id) {

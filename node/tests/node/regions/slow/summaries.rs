@@ -45,7 +45,7 @@ impl Fixture {
     async fn summarize(&self) {
         until("the summaries", async || {
             for store in &self.stores {
-                while summarize_samples(&store, now() as u32, Retention::default()).await.unwrap() {}
+                while summarize_samples(store, now() as u32, Retention::default()).await.unwrap() {}
             }
             self.query("m", 0, SPAN, 300).await.1
         })
