@@ -143,7 +143,7 @@ impl Client {
             let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
                 .map_err(|_| Failure::Usage("the token contains invalid characters".to_owned()))?;
             value.set_sensitive(true);
-            Ok(value)
+            Ok::<_, Failure>(value)
         });
         let member = member.as_ref().map(|member| {
             HeaderValue::from_str(member)

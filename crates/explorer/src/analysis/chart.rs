@@ -217,7 +217,7 @@ mod tests {
             let up_to =
                 (1..ROWS).map(|row| 90 * u64::from(bound(row) > 700) + 4 * u64::from(bound(row) > 7_000));
             if sql.contains("CountUpTo") {
-                json!([[0, 3].into_iter().chain(up_to).collect::<Value>()])
+                json!([Value::from_iter([0, 3].into_iter().chain(up_to))])
             } else if sql.contains("roundDown") {
                 json!([[0, 562, 90, 1], [0, 5_623, 4, 0], [10, 562, 6, 0], [10, 0, 2, 9]])
             } else {
