@@ -16,7 +16,7 @@ export const isTraceId = (text: string) =>
   /^([\da-f]{16}|[\da-f]{32}|[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|\d{13,}(-\d+){6})$/i.test(text);
 
 /** Quotes a value if needed. */
-const literal = (value: string) =>
+export const literal = (value: string) =>
   /^$|^[=~'‘“]|[\s",]/.test(value) ? `"${value.replace(/["\\]/g, "\\$&")}"` : value;
 
 /** Builds a `tag=value` term. */
