@@ -144,7 +144,7 @@ impl Maintenance {
             status.inherited =
                 inherited.filter(|&(signal, days)| days > Retention::default().days(signal)).collect();
             status.retention = applied;
-            Ok(())
+            Ok::<_, Error>(())
         };
         self.record(Step::Retention, applied.await);
     }
