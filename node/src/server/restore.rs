@@ -86,7 +86,7 @@ impl Restore<'_> {
     async fn open(&self) -> anyhow::Result<(BackupLocation, StateTable)> {
         let (shard, mut reasons) = (self.config.shard(), Vec::new());
         let mut locations = Vec::new();
-        for (at, server) in members::configured_servers(&self.store).into_iter().enumerate() {
+        for (at, server) in members::configured_servers(self.store).into_iter().enumerate() {
             let location = BackupLocation::find(server, &shard).await;
             locations.push(match &self.config.store {
                 config::Store::Server { urls, .. } => location.with_context(|| {
@@ -136,7 +136,7 @@ impl Restore<'_> {
     }
 
     async fn check_store(&self, manifest: &Manifest) -> anyhow::Result<()> {
-        for server in members::configured_servers(&self.store) {
+        for server in members::configured_servers(self.store) {
             if let Some((table, _)) = used_tables(&server).await?.first() {
                 bail!(
                     "the store is not empty ({table} has rows): restore into a new store that no node has \

@@ -141,7 +141,7 @@ pub(super) async fn start(
     let reconciling = reconciler.start(config, pipeline.has_lost_wal, &wiring.http.cluster.membership).await;
     wiring.connect(&pipeline, &agents, &fleet, querier, store.clone(), memory.total);
     let alerts = wiring.run_alerts(&fleet);
-    let rollups = run_rollups(&pipeline, &wiring, own, peers.clone());
+    let rollups = run_rollups(&pipeline, wiring, own, peers.clone());
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
     let nodes = grpc::nodes::PeerService {
         dictionary: pipeline.dictionary.clone(),
