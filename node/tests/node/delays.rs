@@ -5,6 +5,7 @@ use metaflow_schema::{
     histogram::Histogram,
     tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S},
 };
+use metaflow_testkit::eventually;
 use metaflow_wire::Batch;
 
 use crate::agents::now;
@@ -49,7 +50,11 @@ async fn second_and_minute_percentiles_match_the_requests() {
             "SELECT endpoint, Percentile(rrt, 0.99), Median(rrt), Apdex(rrt, 50000), Max(rrt), Sum(request) \
              FROM `{table}` GROUP BY endpoint ORDER BY endpoint"
         );
-        let response = node.sql("flow_metrics", &sql).await;
+        let response = eventually("the counted figures to reach the minute", async || {
+            let response = node.sql("flow_metrics", &sql).await;
+            if response.rows().is_empty() { Err(format!("{response:?}")) } else { Ok(response) }
+        })
+        .await;
         for (row, (endpoint, expected)) in response.rows().iter().zip([
             ("/cart", [1_000_000.0, 20_000.0, 0.98, 1_000_000.0, 100.0]),
             // Only the average is known.
