@@ -76,7 +76,7 @@ pub(super) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Resu
 }
 
 fn columns(show: &Show, family: &'static LogicalTable) -> Compiled {
-    let tags = family.tags.iter().map(|tag| [&tag.name, "tag", tag_type(tag).0, "", tag.doc]);
+    let tags = super::system::star_tags(family).map(|tag| [&tag.name, "tag", tag_type(tag).0, "", tag.doc]);
     let metrics = star_metrics(family).map(|it| [it.name, "metric", metric_type(it), it.unit, it.doc]);
     let names = ["name", "kind", "type", "unit", "description"];
     catalog_result(show, &names, tags.chain(metrics), |row| row.map(text).into())
