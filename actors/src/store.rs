@@ -74,7 +74,7 @@ pub use error::Error;
 pub use fence::{FenceCondition, FencingToken, Insert};
 pub use health::Fingerprint;
 pub use lookup::{StoredSeries, TagValue};
-pub use members::{REPLICAS_MAX, Upkeep};
+pub use members::Upkeep;
 pub use metaflow_counting::job::Round as RollupRound;
 pub use metaflow_engine::{Credentials, Servers};
 pub use migrate::Migration;
@@ -85,7 +85,7 @@ pub use repair::{LostRows, Repairs};
 pub use retention::{AppliedRetention, SETTING_DAYS};
 pub use rollup::{RollupJob, TURN_SECONDS};
 pub use space::{Allowances, Shortage, StoredPartition};
-pub use topology::{Removal, Removals};
+pub use topology::{REPLICAS_MAX, Removal, Removals};
 
 /// How long [`Store::ping`] waits.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::future::select_ok;
+use metaflow_engine::regions::Shard;
 use metaflow_query::rollup::table_name;
 use metaflow_schema::{
     TABLES, Table,
@@ -16,9 +17,7 @@ use metaflow_schema::{
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Error, PING_TIMEOUT, Store, checkpoints,
-    regions::Shard,
-    remote,
+    Error, PING_TIMEOUT, Store, checkpoints, remote,
     topology::{LostRange, State},
 };
 use crate::runtime::remote_clock::RemoteClock;

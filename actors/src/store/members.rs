@@ -16,11 +16,9 @@ use super::{
     regions::{SHARDS_MAX, Shard},
     remote::PROBE_TIMEOUT,
     removals,
-    topology::{Debt, Member, Origin, Role, SETTLE_TIME, Server, State, Topology, record},
+    topology::{Debt, Member, Origin, REPLICAS_MAX, Role, SETTLE_TIME, Server, State, Topology, record},
 };
 
-/// Every insert is repeated for each, so more than this is a mistake.
-pub const REPLICAS_MAX: usize = 4;
 /// A configured URL may belong to a server that has left for good, and each attempt may take seconds.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Keeps the engine's connections to the other servers; see [`keep_connections`].

@@ -24,6 +24,8 @@ pub use history::{Checkpoint, LostRange};
 pub(super) use state::record;
 pub use state::{Debt, Member, Origin, Removal, Removals, RepairProgress, Role, State, StateRow};
 
+/// Every insert is repeated for each, so more than this is a mistake.
+pub const REPLICAS_MAX: usize = 4;
 /// A node acts on a server's state for this long after it requested it. Repairs rely on that; see
 /// [`SETTLE_TIME`].
 const FRESH_FOR: Duration = Duration::from_secs(6);

@@ -1,3 +1,5 @@
+//! Tests of the filter language: its terms, their SQL, and its errors.
+
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{

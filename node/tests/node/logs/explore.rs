@@ -116,6 +116,7 @@ async fn send(node: &Node, start: u64, rows: &[Row]) {
         elements: vec![],
         cells: L7_FLOW_LOG.cells([
             ("observation_point", by_side(2, 1)),
+            ("server_key", cells(&|_| 100)),
             ("l7_protocol", cells(&|_| 20)),
             ("l7_type", cells(&|_| 2)),
             ("req_tcp_seq", Vec::from_iter(1..=ROWS as u64).repeat(2)),
