@@ -6,17 +6,15 @@
 
 use std::collections::HashMap;
 
-use metaflow_counting::store::Row;
 use metaflow_schema::{
     TABLES, Table, ddl,
     tables::{Engine, Index, L7_FLOW_LOG, Projection, telemetry::PUSH_KEY},
 };
-use serde::Deserialize;
 
 use super::{
     Credentials, Error,
     client::{Client, QUERY_TIMEOUT},
-    quoted,
+    quoted, row,
 };
 
 /// A summary of a migration.
@@ -43,23 +41,6 @@ struct StoredTable {
     definition: String,
     /// The type of each column.
     columns: HashMap<String, String>,
-}
-
-/// A row of `system.tables`.
-#[derive(Row, Deserialize)]
-struct TableRow {
-    database: String,
-    name: String,
-    create_table_query: String,
-}
-
-/// A row of `system.columns`.
-#[derive(Row, Deserialize)]
-struct ColumnRow {
-    database: String,
-    table: String,
-    name: String,
-    kind: String,
 }
 
 /// `replicated` is as for [`ddl::statements`].
@@ -98,14 +79,16 @@ async fn stored_tables(client: &Client) -> Result<HashMap<[String; 2], StoredTab
     let filter = |name: &str| format!("WHERE database IN ({databases}) AND {name} IN ({names})");
     let mut tables = HashMap::<_, StoredTable>::new();
     let sql = format!("SELECT database, name, create_table_query FROM system.tables {}", filter("name"));
-    for TableRow { database, name, create_table_query } in client.select::<TableRow>(&sql).await? {
-        tables.entry([database, name]).or_default().definition = create_table_query;
+    for cells in client.rows(&sql).await? {
+        let [database, name, definition] = row(cells)?;
+        tables.entry([database, name]).or_default().definition = definition;
     }
     let sql = format!(
-        "SELECT database, table, name, replaceAll(type, '\\'', '\"') AS kind FROM system.columns {}",
+        "SELECT database, table, name, replaceAll(type, '\\'', '\"') FROM system.columns {}",
         filter("table")
     );
-    for ColumnRow { database, table, name, kind } in client.select::<ColumnRow>(&sql).await? {
+    for cells in client.rows(&sql).await? {
+        let [database, table, name, kind] = row(cells)?;
         tables.entry([database, table]).or_default().columns.insert(name, kind);
     }
     Ok(tables)
@@ -113,23 +96,23 @@ async fn stored_tables(client: &Client) -> Result<HashMap<[String; 2], StoredTab
 
 async fn create(client: &Client, statement: &str) -> Result<(), Error> {
     const REPLICA_ALREADY_EXISTS: u32 = 253;
-    let result = client.execute(statement).await;
+    let result = client.rows(statement).await.map(drop);
     let path = statement.split('\'').find(|literal| literal.starts_with(ddl::KEEPER_PATH));
     let (Err(Error::Transient { code: REPLICA_ALREADY_EXISTS, .. }), Some(path)) = (&result, path) else {
         return result;
     };
     // Keeper still lists the server that this empty one replaces. ClickHouse refuses to drop an active one.
-    let replica = quoted(&client.select::<String>("SELECT getMacro('replica')").await?.concat());
+    let replica = quoted(&client.rows("SELECT getMacro('replica')").await?.concat().concat());
     tracing::warn!(replica, path, "dropping the metadata of a replica that was emptied");
-    client.execute(&format!("SYSTEM DROP REPLICA {replica} FROM ZKPATH '{path}'")).await?;
-    client.execute(statement).await
+    client.rows(&format!("SYSTEM DROP REPLICA {replica} FROM ZKPATH '{path}'")).await?;
+    client.rows(statement).await.map(drop)
 }
 
 /// Refuses tables that were created for the other kind of replication, which would lose or repeat rows.
 async fn check_engines(client: &Client, is_replicated: bool) -> Result<(), Error> {
     let Table { database, name, .. } = L7_FLOW_LOG;
     let sql = format!("SELECT engine FROM system.tables WHERE database = '{database}' AND name = '{name}'");
-    let problem = match (client.select::<String>(&sql).await?.concat().as_str(), is_replicated) {
+    let problem = match (client.rows(&sql).await?.concat().concat().as_str(), is_replicated) {
         ("Distributed", _) => "for store.cluster, which no longer exists: rename the databases",
         ("MergeTree", true) => {
             "without replication: unset store.internal_replication, or rename the databases"
@@ -160,7 +143,7 @@ async fn migrate_columns(
                 if let Some(order) = ddl::extended_sort_key(table).filter(|_| column.name == PUSH_KEY) {
                     sql = format!("{sql}, MODIFY {order}");
                 }
-                client.execute(&sql).await?;
+                client.rows(&sql).await?;
                 tracing::info!(column = full_name, "added a column");
                 migration.added.push(full_name);
             }

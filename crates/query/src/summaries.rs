@@ -5,14 +5,13 @@
 
 use std::ops::Range;
 
-use metaflow_counting::sql::table_name;
 use metaflow_schema::tables::{
     SAMPLES,
     summaries::{DAYS, SUMMARIES},
     telemetry::STALE_MARKER_BITS,
 };
 
-use crate::{request::ROWS_MAX, statement::Statement};
+use crate::{ROWS_MAX, Statement, rollup::table_name};
 
 pub const INTERVAL_MS: i64 = 300_000;
 

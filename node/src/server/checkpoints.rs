@@ -4,7 +4,7 @@
 use std::{fs, io};
 
 use anyhow::Context as _;
-use metaflow_actors::store::{Store, checkpoints};
+use metaflow_actors::store::Store;
 use tokio::task::spawn_blocking;
 
 use super::data_dir::DataDir;
@@ -16,7 +16,8 @@ pub(super) fn load(dir: &DataDir, store: &Store) -> anyhow::Result<impl Future<O
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         text => {
             let text = text.with_context(|| format!("failed to read {}", file.display()))?;
-            checkpoints::load_checkpoints(&store, &text)
+            store
+                .load_checkpoints(&text)
                 .with_context(|| format!("{} is damaged: delete it", file.display()))?;
         }
     }
@@ -30,5 +31,5 @@ pub(super) fn load(dir: &DataDir, store: &Store) -> anyhow::Result<impl Future<O
             }
         }
     };
-    Ok(async move { checkpoints::keep_checkpoints(&store, save).await })
+    Ok(async move { store.keep_checkpoints(save).await })
 }

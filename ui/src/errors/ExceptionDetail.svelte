@@ -1,8 +1,8 @@
 <!-- A group of exceptions: the stack trace of one, and the latest occurrences. -->
 <script lang="ts">
-  import { explore, pageRequest } from "../shared/api/page";
+  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
-  import type { Schema } from "../shared/api/types";
+  import { number, text } from "../shared/api/rows";
   import Copy from "../shared/controls/Copy.svelte";
   import { term } from "../shared/filter/filter";
   import { amount, dateTime, preciseTime } from "../shared/format";
@@ -11,19 +11,15 @@
   import { preferences } from "../shared/state/preferences.svelte";
   import { around } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
-  import { stackLines } from "./errors";
+  import { occurrencesStatement, stackLines, type ExceptionGroup } from "./errors";
 
-  let { group }: { group: Schema["ExceptionGroup"] } = $props();
+  let { group }: { group: ExceptionGroup } = $props();
 
-  // The group itself is another object after each refresh.
-  const key = $derived(group.key);
-  const found = createResource(
-    (signal) => explore("occurrences", { ...pageRequest(view.time, view.filter), key }, signal),
-    { live: false },
-  );
+  const sql = $derived(occurrencesStatement(group.key, view.time, view.filter));
+  const found = createResource((signal) => query(sql, signal), { live: false });
 </script>
 
-<Panel title={group.type || "Exception"} sql={found.data?.sql}>
+<Panel title={group.type || "Exception"} {sql}>
   <p class="facts">
     <a href={serviceLink(group.service)}>{group.service}</a>
     <span class="quiet">
@@ -32,27 +28,29 @@
     <a href={view.linkHere({ exception: undefined, occurrence: undefined })}>Close</a>
   </p>
   <ResourceView of={found}>
-    {#snippet children({ occurrences: rows })}
-      {const chosen = $derived(rows.find((row) => `${row.time}` === view.get("occurrence")) ?? rows[0])}
-      {const lines = $derived(stackLines(chosen?.stack || "No stack trace"))}
+    {#snippet children({ rows })}
+      {const chosen = $derived(
+        rows.find((row) => text(row, "end_time") === view.get("occurrence")) ?? rows[0],
+      )}
+      {const lines = $derived(stackLines(text(chosen, "stack") || "No stack trace"))}
       <div class="columns">
         <div class="trace">
-          <p class="message">{chosen?.message.split("\n")[0]}</p>
+          <p class="message">{text(chosen, "message").split("\n")[0]}</p>
           <pre>{#each lines as { line, isLibrary }, at (at)}<span class={{ quiet: isLibrary }}
                 >{line}{"\n"}</span
               >{/each}</pre>
-          <Copy forms={[{ name: "text", text: () => chosen?.stack ?? "" }]} />
+          <Copy forms={[{ name: "text", text: () => text(chosen, "stack") }]} />
         </div>
         <ul aria-label="Latest occurrences">
           {#each rows as row, at (at)}
-            {const time = $derived(row.time)}
+            {const time = $derived(number(row, "end_time"))}
             <li class={{ chosen: row === chosen }}>
               <a
                 class="when"
                 href={view.linkHere({ occurrence: `${time}` })}
                 aria-current={row === chosen ? "true" : undefined}
               >
-                {preciseTime(time, preferences.zone)} <span class="quiet">{row.host}</span>
+                {preciseTime(time, preferences.zone)} <span class="quiet">{text(row, "machine")}</span>
               </a>
               {#if row.trace_id}
                 <a href={view.link(`/trace/${encodeURIComponent(row.trace_id)}`, around(time, 300))}>Trace</a>

@@ -1,8 +1,9 @@
 <!-- A service's resource tags. Clicking a namespace or label lists all services that have it. -->
 <script lang="ts">
+  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import { view } from "../shared/state/view.svelte";
-  import { loadTags, tagGroups } from "./service";
+  import { loadTags } from "./tags";
 
   interface Props {
     service: string;
@@ -13,7 +14,7 @@
   const SHOWN = 12;
 
   const found = createResource(
-    async (signal) => tagGroups((await loadTags(service, view.time, view.filter, signal)).tags),
+    (signal) => loadTags((sql) => query(sql, signal), service, view.time, view.filter),
     { live: false },
   );
 </script>

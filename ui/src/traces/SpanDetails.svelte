@@ -1,17 +1,25 @@
 <!-- Details of one span, including how it was linked to its parent. -->
 <script lang="ts">
   import { requestTitle } from "../explorer/signals";
-  import { explore } from "../shared/api/page";
+  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
-  import { known, number, text, type Row } from "../shared/api/rows";
+  import { known, text, type Row } from "../shared/api/rows";
   import Copy from "../shared/controls/Copy.svelte";
   import { term } from "../shared/filter/filter";
   import Value from "../shared/filter/Value.svelte";
   import { bytes, dateTime, duration, offset } from "../shared/format";
   import { preferences } from "../shared/state/preferences.svelte";
   import { serviceLink, view } from "../shared/state/view.svelte";
-  import SpanLinks, { MARGINS } from "./SpanLinks.svelte";
-  import { attributes, EXTRAS, REASONS, serverObservation, serverTime, traceIdOf, type Span } from "./trace";
+  import SpanLinks from "./SpanLinks.svelte";
+  import {
+    attributes,
+    EXTRAS,
+    extrasStatement,
+    REASONS,
+    serverObservation,
+    serverTime,
+    type Span,
+  } from "./trace";
 
   interface Props {
     span: Span;
@@ -27,22 +35,12 @@
   const reason = $derived(REASONS[span.reason]);
   // Additional tags are fetched on demand.
   const more = createResource(
-    (signal) => {
-      const { row } = serverObservation(span) ?? span.hops[0]!;
-      const request = {
-        id: text(row, "_id"),
-        end_time: number(row, "end_time"),
-        trace_id: traceIdOf(span),
-        logs_from: Math.floor(span.start / 1e6 - MARGINS.logs),
-        logs_to: Math.ceil(span.end / 1e6 + MARGINS.logs),
-      };
-      return explore("observation", request, signal);
+    (signal) => query(extrasStatement(serverObservation(span) ?? span.hops[0]!), signal),
+    {
+      live: false,
     },
-    { live: false },
   );
-  const extra = $derived(
-    Object.fromEntries(Object.entries(more.data?.tags ?? {}).filter(([, value]) => value)),
-  );
+  const extra = $derived(more.data?.rows[0]);
 
   const server = $derived(serverTime(span));
   const transit = $derived(span.end - span.start - (server.to - server.from));
@@ -127,7 +125,7 @@
       </div>
     {/each}
   </dl>
-  <SpanLinks {span} found={more} />
+  <SpanLinks {span} />
   <p class="links">
     <a href={view.link("/requests", { filter: alike })}>Similar requests</a>
     {#if span.children.length}

@@ -3,7 +3,6 @@
 
 use std::ops::Range;
 
-use metaflow_counting::sql::within;
 use metaflow_schema::{
     Role, TABLES, Table,
     ddl::RESOURCES,
@@ -16,6 +15,7 @@ use metaflow_schema::{
 
 use super::{Deletion, Target};
 use crate::render::{Sql, text};
+use crate::rollup::within;
 
 /// What an erased ID is displayed as.
 pub const ERASED: &str = "(deleted)";

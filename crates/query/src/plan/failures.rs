@@ -8,7 +8,7 @@ use metaflow_schema::{
 
 use super::metric::row_value;
 use crate::{
-    error::{Error, Position},
+    Error, Position,
     render::{Registry, Sql, select::Plan},
 };
 

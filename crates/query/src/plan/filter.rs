@@ -3,7 +3,7 @@
 //! On two-sided rows, a name without a side suffix matches either side.
 
 mod compare;
-pub(super) mod having;
+mod having;
 mod text_index;
 
 use metaflow_schema::{
@@ -20,8 +20,9 @@ use super::{
     value,
 };
 use crate::{
+    Error,
     clock::Clock,
-    error::{Error, clip},
+    error::clip,
     render::Sql,
     selection::{Column, Expr, ExprKind, Predicate, Relation, call::Callee},
 };

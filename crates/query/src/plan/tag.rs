@@ -7,7 +7,8 @@ use metaflow_schema::{
 };
 
 use crate::{
-    error::{Error, Position, clip, nearest},
+    Error, Position,
+    error::{clip, nearest},
     render::{Registry, Sql, json_text, possible_kinds},
 };
 

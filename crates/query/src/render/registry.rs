@@ -1,9 +1,8 @@
 //! What the expressions of one statement share.
 
-use metaflow_counting::rules::peers;
 use metaflow_schema::epochs::UsedSince;
 
-use super::{Lookup, Sql, counting, other_side, parts};
+use super::{Lookup, Sql, counting, other_side, parts, peers};
 
 /// An aggregate function over rows.
 #[derive(Debug, Clone, PartialEq)]
@@ -46,7 +45,7 @@ pub(crate) struct Registry {
     /// Set if a listing shows the other side of its requests.
     pub(crate) other_side: Option<other_side::OtherSide>,
     /// Set if a listing shows the clients of server spans.
-    pub(crate) callers: Option<counting::ListedCallers>,
+    pub(crate) callers: Option<counting::callers::ListedCallers>,
     /// A row filter applied to aggregates registered from now on. `None` means all rows.
     pub(crate) condition: Option<Sql>,
     /// Narrows `condition` to the rows that satisfy this one, in the groups that have any. An aggregate's

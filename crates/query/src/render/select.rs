@@ -3,10 +3,7 @@
 use metaflow_schema::{Table, catalog::TagValue};
 
 use super::{Layer, Registry, Sql, Writer, derived};
-use crate::column::ColumnKind;
-
-/// The limit of a query that has none.
-pub(crate) const UNLIMITED: u64 = u64::MAX;
+use crate::{ColumnKind, relation::UNLIMITED};
 
 /// Up to this many copies of an aggregate cost less than a subquery.
 const COPIES_MAX: usize = 2;

@@ -4,11 +4,7 @@
 use sqlparser::ast::{BinaryOperator, Value, ValueWithSpan};
 
 use super::calendar::Interval;
-use crate::{
-    clock::Clock,
-    error::{Error, Position},
-    selection::Literal,
-};
+use crate::{Error, Position, clock::Clock, selection::Literal};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Constant {

@@ -9,10 +9,9 @@ use metaflow_schema::tables::telemetry::INSERT_ID;
 use serde_json::{Value, json};
 
 use crate::{
-    error::Position,
+    Position, Request,
     plan::star_metrics,
     relation::{Derived, Query},
-    request::Request,
     selection::{Column, Expr, Literal, call::Callee},
 };
 

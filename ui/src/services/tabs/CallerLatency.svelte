@@ -1,15 +1,20 @@
 <!-- A service's latency as its callers measure it, which includes the network and the accept queue. -->
 <script lang="ts">
+  import { query } from "../../shared/api/client";
+  import { known } from "../../shared/api/rows";
   import ChartPanel from "../../shared/charts/ChartPanel.svelte";
   import { createSource } from "../../shared/charts/source.svelte";
+  import { rangeOf, withRatesByTime } from "../../shared/filter/statement";
+  import { clock } from "../../shared/state/clock.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { lines, loadTraffic } from "../service";
+  import { chartQueries, lines, statements } from "../service";
 
   let { service }: { service: string } = $props();
 
-  const source = createSource((time, signal) =>
-    loadTraffic(service, time, view.filter, signal, { as_clients: true }),
-  );
+  const source = createSource(async (time, signal) => {
+    const [sql, range] = [statements(service, time, view.filter).callerLatency, clock.settled(time)];
+    return withRatesByTime(await query(sql, signal), rangeOf(sql, range));
+  });
 </script>
 
 <ChartPanel
@@ -18,8 +23,8 @@
   unit="µs"
   {source}
   lines={lines(
-    { name: "p95", of: (figures) => figures.p95_us, color: "--series-1" },
-    { name: "p50", of: (figures) => figures.p50_us, color: "--series-3" },
+    { name: "p95", of: (row) => known(row, "p95"), color: "--series-1" },
+    { name: "p50", of: (row) => known(row, "p50"), color: "--series-3" },
   )}
-  query={source.current.data && { language: "sql", text: source.current.data.charts.latency }}
+  query={chartQueries(service, view.filter, true).callerLatency}
 />

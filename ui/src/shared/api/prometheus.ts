@@ -1,6 +1,6 @@
 /** Client for the node's Prometheus API (see docs/promql.md). */
 
-import { bucketSeconds } from "../state/buckets";
+import { bucketSeconds } from "../filter/statement";
 import { open } from "./client";
 import { partial } from "./partial.svelte";
 

@@ -1,22 +1,14 @@
-<!-- Shows the environment, the namespace and each filter term as a removable chip, and the invalid terms. -->
+<!-- Shows the environment, the namespace and each filter term as a removable chip. -->
 <script lang="ts">
-  import { termsOf } from "../api/page";
-  import { createResource } from "../api/resource.svelte";
   import { SELECTOR_TAGS } from "../state/url";
   import { view } from "../state/view.svelte";
-  import { term, type Scope } from "./filter";
+  import { parseFilter, term } from "./filter";
 
-  /** Without a scope, the page has no filter. */
-  let { scope }: { scope?: Scope } = $props();
+  let { hasFilter }: { hasFilter: boolean } = $props();
 
-  const found = createResource(async (signal) => scope && termsOf(view.typedFilter, scope, signal), {
-    live: false,
-  });
-  const terms = $derived(found.data ?? []);
-  function without(at: number) {
-    const others = terms.toSpliced(at, 1).map(({ text }) => text);
-    return view.linkHere({ filter: others.join(" ") || undefined });
-  }
+  const terms = $derived(hasFilter ? parseFilter(view.typedFilter).map(({ text }) => text) : []);
+  const without = (at: number) =>
+    view.linkHere({ filter: terms.filter((_, other) => other !== at).join(" ") || undefined });
 </script>
 
 {#snippet chip(text: string, href: string)}
@@ -28,7 +20,4 @@
 {#each SELECTOR_TAGS.filter((tag) => view.get(tag)) as tag (tag)}
   {@render chip(term(tag, view.get(tag)), view.linkHere({ [tag]: undefined }))}
 {/each}
-{#each terms as { text }, at (`${at} ${text}`)}{@render chip(text, without(at))}{/each}
-{#each terms.filter(({ problem }) => problem) as { text, problem }, at (at)}
-  <span class="warn" role="status">Ignoring {text}: {problem}.</span>
-{/each}
+{#each terms as text, at (`${at} ${text}`)}{@render chip(text, without(at))}{/each}

@@ -1,29 +1,34 @@
-<!-- Says that a page shows only the end of its range, and offers the rest. -->
+<!-- Says that a page shows only the end of its range, and offers the rest; see scan.ts. -->
 <script module lang="ts">
-  import { seconds as lengthOf } from "../state/buckets";
+  import type { Query } from "../api/rows";
+  import { clock } from "../state/clock.svelte";
   import { view } from "../state/view.svelte";
+  import { scannedPart, type Scan } from "./scan";
+  import { seconds } from "./statement";
 
   /** The parameter has the length of the range that the user asked for. A longer one needs another click. */
-  const isAllRead = $derived(Number(view.get("read")) >= lengthOf(view.time));
+  const readsAll = $derived(Number(view.get("read")) >= seconds(view.time));
 
-  /** Whether the user has asked for the whole range. Call it before a resource's first `await`. */
-  export const readsAll = () => isAllRead;
+  /** `scannedPart`, unless the user has asked for all. Call it before a resource's first `await`. */
+  export const partFinder = (query: Query) =>
+    readsAll ? async () => undefined : (scan: Scan) => scannedPart(query, scan, clock.now());
 </script>
 
 <script lang="ts">
   import { longDuration } from "../format";
+  import type { Time } from "../state/url";
 
-  let { seconds }: { seconds?: number | null } = $props();
+  let { part }: { part?: Time } = $props();
 </script>
 
-{#if seconds}
+{#if part}
   <p role="status">
-    <b class="warn">Only the last {longDuration(seconds)} of the range.</b>
+    <b class="warn">Only the last {longDuration(seconds(part))} of the range.</b>
     This filter or grouping has to read many rows.
-    {#if isAllRead}
+    {#if readsAll}
       <a href={view.linkHere({ read: undefined })}>Stop reading the rest</a>
     {:else}
-      <a href={view.linkHere({ read: `${Math.ceil(lengthOf(view.time))}` })}>Read the whole range</a>
+      <a href={view.linkHere({ read: `${Math.ceil(seconds(view.time))}` })}>Read the whole range</a>
     {/if}
   </p>
 {/if}

@@ -3,7 +3,7 @@
  * order. A copied URL reproduces the view.
  */
 
-import { term, withoutTerm } from "../filter/filter";
+import { parseFilter, term } from "../filter/filter";
 import { BASE } from "./base";
 import { changed, readTime, SELECTOR_TAGS, timeParameters, type Time } from "./url";
 
@@ -21,14 +21,15 @@ class View {
   readonly #timeText = $derived(JSON.stringify(readTime(this.#url.searchParams)));
   /** Stays the same object while other parameters change, so that they cause no refetch. */
   readonly time = $derived(JSON.parse(this.#timeText) as Time);
-  readonly #selectorTerms = $derived(
-    SELECTOR_TAGS.filter((tag) => this.get(tag)).map((tag) => term(tag, this.get(tag))),
-  );
   /** The selected environment and namespace, as a filter. */
-  readonly selector = $derived(this.#selectorTerms.join(" "));
+  readonly selector = $derived(
+    SELECTOR_TAGS.filter((tag) => this.get(tag))
+      .map((tag) => term(tag, this.get(tag)))
+      .join(" "),
+  );
   /** What the filter box shows. */
   readonly typedFilter = $derived(this.get("filter"));
-  /** What queries are limited to. Links omit the selector's part of it. */
+  /** What queries are limited to; see filter/filter.ts. Links omit the selector's part of it. */
   readonly filter = $derived(`${this.selector} ${this.typedFilter}`.trim());
 
   /** Scroll position to restore after Back or Forward; 0 for a new page. */
@@ -78,10 +79,9 @@ class View {
 
   #changed(parameters: URLSearchParams, changes: Changes): URLSearchParams {
     if (!this.selector || !changes.filter) return changed(parameters, changes);
-    return changed(parameters, {
-      ...changes,
-      filter: this.#selectorTerms.reduce(withoutTerm, changes.filter),
-    });
+    const texts = (filter: string) => parseFilter(filter).map(({ text }) => text);
+    const typed = texts(changes.filter).filter((text) => !texts(this.selector).includes(text));
+    return changed(parameters, { ...changes, filter: typed.join(" ") });
   }
 
   #open(url: URL, replace: boolean) {

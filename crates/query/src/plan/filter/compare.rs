@@ -14,8 +14,9 @@ use metaflow_schema::{
 
 use super::text_index;
 use crate::{
+    Error, Position,
     clock::Clock,
-    error::{Error, Position, clip},
+    error::clip,
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
     render::{Sql, attribute_text, has_name, matches_name, may_be_short_lived, possible_kinds, search},
     selection::{Expr, ExprKind, Literal, Operator, Relation},

@@ -2,10 +2,7 @@
 
 use sqlparser::tokenizer::{Token, TokenWithSpan};
 
-use crate::{
-    error::{Error, clip},
-    sql::{QUERY_BYTES_MAX, tokens},
-};
+use crate::{Error, QUERY_BYTES_MAX, error::clip, sql::tokens};
 
 /// `rest` must have no whitespace.
 pub(super) fn bind(

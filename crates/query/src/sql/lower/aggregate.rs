@@ -12,7 +12,8 @@ use super::{
     function::{Call, invalid_call},
 };
 use crate::{
-    error::{Error, Position, clip},
+    Error, Position,
+    error::clip,
     functions::{self, AGGREGATES, WINDOWS},
     plan::is_text,
     selection::{

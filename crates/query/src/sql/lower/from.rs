@@ -7,7 +7,8 @@ use sqlparser::ast::{self, JoinConstraint, JoinOperator, TableAlias, TableFactor
 
 use super::{Clause, Lowerer, names::Input};
 use crate::{
-    error::{Error, Position, clip},
+    Error, Position,
+    error::clip,
     plan::range,
     relation::{Derived, Join, Query, Source, UNLIMITED},
     selection::{Column, Expr, ExprKind, Literal, Operator, Predicate, Relation, Selection, call::Callee},

@@ -12,7 +12,8 @@ use super::{
     expr::{Term, scalar, values},
 };
 use crate::{
-    error::{Error, Position, clip, nearest},
+    Error, Position,
+    error::{clip, nearest},
     functions::{AGGREGATES, Function, SCALARS, Signature, WINDOWS},
     selection::{Expr, ExprKind, Fill, Literal, Name, Predicate, Scalar, Step, call::Callee},
     sql::{

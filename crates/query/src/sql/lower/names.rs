@@ -10,7 +10,8 @@ use sqlparser::{
 
 use super::{Clause, Lowerer, expr::Term};
 use crate::{
-    error::{Error, Position, clip, nearest},
+    Error, Position,
+    error::{clip, nearest},
     plan::{has_field, star_metrics},
     relation::Query,
     selection::{Expr, ExprKind, call::Callee},

@@ -6,7 +6,7 @@ use sqlparser::ast::{self, BinaryOperator, Ident, UnaryOperator};
 
 use super::{Lowerer, expr::Term};
 use crate::{
-    error::{Error, Position},
+    Error, Position,
     selection::{
         Expr, ExprKind, Operator, Predicate, Relation,
         call::{Call, Callee},

@@ -13,7 +13,8 @@ use super::{
     select_all, table,
 };
 use crate::{
-    error::{Error, Position, clip},
+    Error, Position,
+    error::clip,
     relation::{Derived, FillStep, LimitBy, Query, UNLIMITED, WithFill},
     render::derived::COLUMNS_MAX,
     selection::{

@@ -7,7 +7,7 @@
 use metaflow_schema::{catalog::LogicalTable, metrics::Source as MetricSource};
 
 use crate::{
-    error::Error,
+    Error,
     functions::Signature,
     relation::{Derived, Query, UNLIMITED},
     render::derived::COLUMNS_MAX,
