@@ -29,8 +29,14 @@ async fn main() -> Result<()> {
     }
     store.rows("SYSTEM STOP MERGES").await?;
     let (timeout, retention) = (Duration::from_secs(30), Retention::default());
-    let config =
-        querier::Config { running_max: 8, waiting_max: 64, timeout, memory_bytes: Some(1 << 30), retention };
+    let config = querier::Config {
+        running_max: 8,
+        waiting_max: 64,
+        timeout,
+        memory_bytes: Some(1 << 30),
+        retention,
+        cache_bytes: 0,
+    };
     let supervisor = Supervisor::start().await?;
     let querier = Querier::start(&supervisor, store, config).await?;
     let mut text = String::from(

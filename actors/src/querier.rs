@@ -12,9 +12,11 @@
 
 mod admission;
 mod blocks;
+mod cells;
 mod diagnosis;
 mod export;
 pub mod flame;
+pub mod pages;
 mod patterns;
 mod planning;
 mod rows;
@@ -24,7 +26,6 @@ mod sql;
 mod tail;
 #[cfg(test)]
 mod tests;
-pub mod top;
 pub mod trace;
 
 use std::{sync::Arc, time::Duration};
@@ -47,6 +48,7 @@ pub use blocks::Blocks;
 pub use export::Exported;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
+pub use tail::{NewRows, TailQuery};
 
 /// Maximum result size. It bounds the memory of callers that collect all rows.
 const RESULT_BYTES_MAX: usize = 64 << 20;
@@ -219,6 +221,8 @@ pub struct Config {
     pub memory_bytes: Option<u64>,
     /// Decides which resolution serves an old time range.
     pub retention: Retention,
+    /// The limit of the windows and results that pages share.
+    pub cache_bytes: usize,
 }
 
 /// Why a query failed.
@@ -256,6 +260,7 @@ pub struct Querier<S> {
     source: Arc<S>,
     config: Config,
     admission: Arc<Admission>,
+    shared: Arc<cells::Shared>,
     ticket: Arc<Ticket>,
     /// If set, it applies to all statements together. Otherwise each has the whole timeout.
     deadline: Option<Instant>,
@@ -275,6 +280,7 @@ impl<S> Clone for Querier<S> {
             source: Arc::clone(&self.source),
             config: self.config.clone(),
             admission: Arc::clone(&self.admission),
+            shared: Arc::clone(&self.shared),
             ticket: Arc::clone(&self.ticket),
             deadline: self.deadline,
             demand: self.demand.clone(),
@@ -306,6 +312,7 @@ impl<S: QueryBackend> Querier<S> {
             mailbox: Mailbox::default(),
             source: Arc::new(source),
             admission: Arc::new(Admission::new(&config)),
+            shared: Arc::new(cells::Shared::new(config.cache_bytes)),
             ticket: Ticket::new(0, Principal::system()),
             deadline: None,
             config,

@@ -1,46 +1,46 @@
-//! The ClickHouse client, for both the embedded engine and external servers.
+//! The store, which is either the embedded engine or external ClickHouse servers. Both use HTTP, so there is
+//! one code path.
 //!
-//! Creates tables, inserts column blocks, looks up which batches are stored, and runs compiled queries. Both
-//! kinds of ClickHouse use HTTP, so there is one code path. Not covered here: what to insert and when to
-//! retry (`writer`), and what to query (`querier`).
+//! [`Store`] is the client: it runs statements on a server that its `topology` chooses, by what `probes` have
+//! found. Everything else is a function of a client. `regions` reads all shards, and `mirror` writes to the
+//! servers of one. `gaps` record what a server has missed, and `repair` closes them. `checkpoints` find a
+//! server that has lost what it had, and `members` maintains the list of servers.
 //!
-//! A store has shards, and a shard has servers. `topology` chooses among them by what `probes` have found,
-//! `regions` reads them, and `mirror` writes to them. `gaps` record what a server has missed, and `repair`
-//! closes them. `checkpoints` find a server that has lost what it had. `members` maintains the list of
-//! servers.
+//! Not covered here: what to insert and when to retry (`writer`), and what to query (`querier`).
 
 mod access;
-mod backup;
-mod canceled;
-mod checkpoints;
+pub mod backup;
+pub mod canceled;
+pub mod checkpoints;
 mod client;
-mod damage;
-mod deletion;
+pub mod damage;
+pub mod deletion;
 mod deletion_journal;
-mod erasure;
-mod fence;
+pub mod erasure;
+mod error;
+pub mod fence;
 mod gaps;
-mod health;
-mod lookup;
-mod members;
+pub mod health;
+pub mod lookup;
+pub mod members;
 mod migrate;
-mod mirror;
-mod privileges;
-mod probes;
+pub mod mirror;
+pub mod privileges;
+pub mod probes;
 mod pushes;
-mod ranges;
+pub mod ranges;
 pub mod regions;
-mod removals;
-mod repair;
-mod resources;
-mod retention;
-mod rollup;
-mod space;
+mod remote;
+pub mod removals;
+pub mod repair;
+pub mod resources;
+pub mod retention;
+pub mod rollup;
+pub mod space;
 mod topology;
 
 use std::{
-    collections::{HashMap, HashSet},
-    fmt::Write,
+    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicU32, AtomicU64, Ordering},
@@ -49,12 +49,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{FutureExt as _, TryFutureExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+use metaflow_counting::{
+    store::Decode,
+    view::{Progress, StoreView},
+};
 use metaflow_engine::{regions::Shard, supervisor::Engine};
-use metaflow_schema::Table;
+use metaflow_schema::{Table, ddl::SERVER_RECORDS};
 use tokio::sync::watch;
 
-use crate::runtime::rows::BatchId;
+use crate::runtime::remote_clock::RemoteClock;
+
 use client::Client;
 use gaps::Extent;
 use topology::Topology;
@@ -65,83 +70,29 @@ pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
 pub use deletion_journal::DeletionJournal;
 pub use erasure::Erasable;
-pub use fence::{FenceCondition, FencingToken};
+pub use error::Error;
+pub use fence::{FenceCondition, FencingToken, Insert};
 pub use health::Fingerprint;
 pub use lookup::{StoredSeries, TagValue};
-pub use members::{REPLICAS_MAX, Upkeep};
+pub use members::Upkeep;
+pub use metaflow_counting::job::Round as RollupRound;
 pub use metaflow_engine::{Credentials, Servers};
 pub use migrate::Migration;
 pub use pushes::Pushes;
 pub use ranges::IdRanges;
-pub use removals::{Removal, Removals, removal_message};
+pub use removals::removal_message;
 pub use repair::{LostRows, Repairs};
 pub use retention::{AppliedRetention, SETTING_DAYS};
-pub use rollup::{RollupJob, RollupRound, TURN_SECONDS};
+pub use rollup::{RollupJob, TURN_SECONDS};
 pub use space::{Allowances, Shortage, StoredPartition};
+pub use topology::{REPLICAS_MAX, Removal, Removals};
 
 /// How long [`Store::ping`] waits.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Batch IDs per lookup query. At 30 bytes each, this stays far below ClickHouse's 256 KiB query size limit.
-const LOOKUP_IDS_MAX: usize = 4_000;
 /// Maximum response size for internal queries, which only return lists of IDs and columns.
 const INTERNAL_RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Two estimates of a server's start time may differ by rounding; a server cannot restart within this time.
 const START_TOLERANCE_SECONDS: i64 = 2;
-
-/// Why a ClickHouse request failed.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum Error {
-    /// A configuration problem that needs operator action.
-    #[error("{0}")]
-    Setup(String),
-    /// A server-side failure (overload, out of memory or disk space, missing table). The request had no
-    /// effect and can be retried.
-    #[error("ClickHouse is temporarily unable to handle the request: {message}")]
-    Transient { code: u32, message: String },
-    /// There was no response, so the request may or may not have taken effect.
-    #[error("no response from ClickHouse: {0}")]
-    Unknown(String),
-    /// Work that takes several requests cannot be finished in the store's present state, and can be repeated.
-    #[error("{0}")]
-    Unfinished(String),
-    /// The request itself is invalid and will never succeed.
-    #[error("ClickHouse rejected the request: {message}")]
-    Refused { code: u32, message: String },
-    /// The insert's fencing condition failed. The request had no effect.
-    #[error("the insert from this node was fenced: {0}")]
-    Fenced(String),
-    /// The response exceeds the size limit.
-    #[error("the response exceeds {0} bytes")]
-    TooLarge(usize),
-}
-
-impl Error {
-    fn is_missing_table(&self) -> bool {
-        // UNKNOWN_TABLE, UNKNOWN_DATABASE.
-        matches!(self, Self::Transient { code: 60 | 81, .. })
-    }
-
-    /// Whether the user lacks a grant.
-    pub fn is_access_denied(&self) -> bool {
-        const ACCESS_DENIED: u32 = 497;
-        matches!(self, Self::Transient { code: ACCESS_DENIED, .. })
-    }
-}
-
-/// One `INSERT`.
-#[derive(Debug, Clone)]
-pub struct Insert {
-    pub table: &'static Table,
-    /// One Native block from a single partition, which is stored atomically.
-    pub block: Bytes,
-    /// Deduplication token: inserts with the same token are stored once.
-    pub token: String,
-    pub fence: FenceCondition,
-    /// A fenced insert also fails if these rows are stored, or another insert has them.
-    pub pushes: Option<Pushes>,
-    /// Unique per attempt, and starts with this node's prefix; see [`Store::query_id`].
-    pub query_id: String,
-}
 
 /// The ClickHouse client. Clones share the same state.
 #[derive(Debug, Clone)]
@@ -164,7 +115,7 @@ struct Shared {
     gaps: AtomicU64,
     /// When a canceled query was last found to be overdue.
     last_overdue: watch::Sender<Option<tokio::time::Instant>>,
-    /// See [`Store::take_earliest_insert`].
+    /// See `rollup::take_earliest_insert`.
     earliest_insert: AtomicU32,
     /// The embedded engine's PID.
     process: Option<watch::Receiver<Option<u32>>>,
@@ -228,6 +179,75 @@ impl Store {
 
     pub fn node_id(&self) -> u32 {
         self.shared.node_id
+    }
+
+    pub fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&self.shared.topology.borrow())
+    }
+
+    fn update<T: Default>(&self, change: impl FnOnce(&mut Topology) -> T) -> T {
+        let mut result = T::default();
+        self.shared.topology.send_modify(|topology| result = change(Arc::make_mut(topology)));
+        result
+    }
+
+    /// This node's client for each server of its shard that has its own tables and responds, or for the only
+    /// one.
+    pub fn replicas(&self) -> Vec<Self> {
+        let topology = self.topology();
+        if !topology.is_mirrored() || topology.internal_replication || self.pinned.is_some() {
+            return vec![self.clone()];
+        }
+        let usable =
+            topology.members_of(&topology.own).filter(|(_, it)| it.is_reachable() && it.is_migrated());
+        let replicas: Vec<_> = usable.map(|(url, _)| self.at(url)).collect();
+        if replicas.is_empty() { vec![self.clone()] } else { replicas }
+    }
+
+    fn avoid(&self, url: &str) {
+        self.update(|topology| topology.avoid(url));
+    }
+
+    async fn write_records(&self, rows: &[String]) -> Result<(), Error> {
+        self.write(&format!(
+            "INSERT INTO {SERVER_RECORDS} (kind, key, value, version) VALUES {}",
+            rows.join(",")
+        ))
+        .await
+    }
+
+    /// ClickHouse's current Unix time, in seconds.
+    pub async fn seconds(&self) -> Result<u32, Error> {
+        self.select_one("SELECT toUnixTimestamp(now())").await
+    }
+
+    /// Whether queries read several shards, each with its own part of the IDs.
+    pub fn is_distributed(&self) -> bool {
+        self.topology().shards().len() > 1
+    }
+
+    /// The servers that a query would read now.
+    pub(crate) fn read_servers(&self) -> Vec<String> {
+        let topology = self.topology();
+        topology.route(&topology.shards(), self.pinned.as_ref()).servers
+    }
+
+    /// One server that has all rows of this node's shard, for statements that build on each other.
+    pub fn complete_server(&self) -> Result<Self, Error> {
+        let (topology, server) = (self.topology(), self.server());
+        let missing = regions::MissingShards::default();
+        missing.extend(topology.route(std::slice::from_ref(&topology.own), server.as_ref()).missing);
+        missing.ensure_empty().map(|()| server.map_or_else(|| self.clone(), |url| self.at(&url)))
+    }
+
+    /// For how long every ping has failed; `None` if the last one succeeded.
+    pub fn down_for(&self) -> Option<Duration> {
+        self.shared.health.down_for()
+    }
+
+    /// ClickHouse's clock, according to the last ping that succeeded.
+    pub fn clock(&self) -> &RemoteClock {
+        &self.shared.health.clock
     }
 
     /// A clone that uses only this server.
@@ -307,13 +327,25 @@ impl Store {
 
     /// Inserts one block into one server.
     pub async fn insert(&self, insert: &Insert) -> Result<(), Error> {
-        self.watch_write(self.request(|client| async move { client.insert(insert).await })).await
+        self.watch_write(self.request(|client| async move {
+            client.insert(fence::insert_sql(insert), &insert.block, &insert.token, &insert.query_id).await
+        }))
+        .await
     }
 
-    /// Inserts one block of the dictionary into every server.
-    pub async fn insert_tag_values(&self, insert: &Insert) -> Result<(), Error> {
-        self.mirrored(gaps::Part::Dictionary.into(), |server| async move { server.insert(insert).await })
-            .await
+    /// Inserts tab-separated lines with all columns of a table.
+    async fn insert_lines(&self, table: &Table, lines: &str) -> Result<(), Error> {
+        if lines.is_empty() {
+            return Ok(());
+        }
+        let columns: Vec<_> = table.columns().iter().map(|column| column.name.as_str()).collect();
+        let sql = format!("INSERT INTO {} ({}) FORMAT TabSeparated", qualified(table), columns.join(", "));
+        self.request(|client| async move {
+            let mut upload = client.upload(sql, &client::COMPUTED_INSERT_SETTINGS);
+            upload.send(Bytes::copy_from_slice(lines.as_bytes())).await?;
+            upload.finish().await
+        })
+        .await
     }
 
     /// Runs a read-only statement and returns the response body, up to `bytes_max`. Dropping the future
@@ -337,40 +369,96 @@ impl Store {
         futures::future::ready(chunks).try_flatten_stream()
     }
 
-    /// Runs an internal statement and returns its rows as strings.
+    /// Like [`Self::query_stream`], for rows that take up to `bytes_max`.
+    fn query_rows<T: Decode>(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        bytes_max: usize,
+    ) -> client::Body<T> {
+        let rows = self
+            .shared
+            .deletions
+            .ensure_readable()
+            .map(|()| self.client().query_rows(sql, settings, bytes_max));
+        futures::future::ready(rows).try_flatten_stream().boxed()
+    }
+
+    /// Runs an internal statement and returns its rows.
+    pub async fn select<T: Decode>(&self, sql: &str) -> Result<Vec<T>, Error> {
+        self.select_within(sql, &[], client::QUERY_TIMEOUT).await
+    }
+
+    /// Like [`Self::select`], for a result that always has one row.
+    pub async fn select_one<T: Decode>(&self, sql: &str) -> Result<T, Error> {
+        client::only(self.select(sql).await?)
+    }
+
+    async fn select_within<T: Decode>(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        timeout: Duration,
+    ) -> Result<Vec<T>, Error> {
+        self.request(|client| async move { client.select_within(sql, settings, timeout).await }).await
+    }
+
+    /// Runs a statement and returns its cells as text, for a caller that does not know its columns.
     pub async fn rows(&self, sql: &str) -> Result<Vec<Vec<String>>, Error> {
         client::parse_rows(self.execute_within(sql, &[], client::QUERY_TIMEOUT).await?)
     }
 
-    /// Which of these batches have rows in this partition of the table. Only reliable while no insert of them
-    /// is running.
-    pub async fn stored_batches(
-        &self,
-        table: &Table,
-        partition: u32,
-        ids: &[BatchId],
-    ) -> Result<HashSet<BatchId>, Error> {
-        let mut found = HashSet::new();
-        if !table.has_ledger() {
-            // Inserting the rows again is harmless.
-            return Ok(found);
-        }
-        if self.topology().internal_replication {
-            // An earlier attempt may have gone to another replica.
-            self.execute(&format!("SYSTEM SYNC REPLICA {} LIGHTWEIGHT", qualified(table)), &[]).await?;
-        }
-        for ids in ids.chunks(LOOKUP_IDS_MAX) {
-            for row in self.rows(&stored_batches_sql(table, partition, ids)).await? {
-                let [agent_id, seq] = row.as_slice() else {
-                    return Err(Error::Unknown("unexpected columns in the batch lookup result".to_owned()));
-                };
-                let (Ok(agent_id), Ok(seq)) = (agent_id.parse(), seq.parse()) else {
-                    return Err(Error::Unknown("unexpected types in the batch lookup result".to_owned()));
-                };
-                found.insert(BatchId { agent_id, seq });
-            }
-        }
-        Ok(found)
+    /// Like [`Store::query_stream`], but over all reachable shards, and adds the others to `missing`. The
+    /// statement must come from `metaflow_query`, and must send no data before it has finished.
+    pub fn query_shards<'a>(
+        &'a self,
+        sql: &'a str,
+        settings: &'a [(&'static str, String)],
+        missing: &'a regions::MissingShards,
+    ) -> impl futures::Stream<Item = Result<Bytes, Error>> + Send + 'a {
+        regions::query_shards(self, sql, settings, missing)
+    }
+
+    /// The view as it was last read, without a request. It has the default retention.
+    pub fn known_view(&self) -> StoreView {
+        rollup::view::known_view(self)
+    }
+
+    /// The view for counting the rows before a Unix second. It needs no request unless something has changed.
+    pub async fn current_view(&self, until: u32) -> StoreView {
+        rollup::view::current_view(self, until).await
+    }
+
+    /// Reads the view now, whether or not a change has been noticed.
+    pub async fn refresh_view(&self) -> StoreView {
+        rollup::view::refresh_view(self).await
+    }
+
+    /// How far the rollups reach, or `None` if the job has never run in one of the regions. If the store does
+    /// not respond, this is the last known value.
+    pub async fn rollup_progress(&self) -> Option<Progress> {
+        rollup::view::rollup_progress(self).await
+    }
+
+    /// Decides for the open minutes, up to a Unix second and for any rows after it. Without new rows, it only
+    /// counts them.
+    pub async fn decide_open_minutes(&self, until: u32) -> anyhow::Result<()> {
+        rollup::open::decide_open_minutes(self, until).await
+    }
+
+    /// Returns once the canceled query with this mark has ended, or ClickHouse cannot be reached. If the
+    /// query stays overdue in embedded ClickHouse, that is restarted, which loses no rows.
+    pub(crate) async fn wait_for_canceled(&self, mark: &str, on_overdue: impl Fn()) {
+        canceled::wait_for_canceled(self, mark, on_overdue).await
+    }
+
+    pub(crate) fn is_restarting(&self) -> bool {
+        canceled::is_restarting(self)
+    }
+
+    /// Whether a server of this node's shard responds. Updates [`Store::down_for`] and [`Store::clock`].
+    pub async fn ping(&self) -> bool {
+        health::ping(self).await
     }
 
     /// Kills all of this node's running queries and waits for them to end. Call this before the first lookup
@@ -412,12 +500,8 @@ impl Store {
             // Keeper records a token together with its block, and for all replicas.
             return Ok(String::new());
         }
-        let rows = self.rows("SELECT toInt64(toUnixTimestamp(now())) - toInt64(uptime())").await?;
-        let start = rows
-            .first()
-            .and_then(|row| row.first())
-            .and_then(|text| text.parse::<i64>().ok())
-            .ok_or_else(|| Error::Unknown("ClickHouse did not return its start time".to_owned()))?;
+        let start: i64 =
+            self.select_one("SELECT toInt64(toUnixTimestamp(now())) - toInt64(uptime())").await?;
         let mut starts = self.shared.starts.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let known = starts.entry(self.pinned.clone()).or_insert(start);
         if (*known - start).abs() > START_TOLERANCE_SECONDS {
@@ -427,36 +511,9 @@ impl Store {
     }
 }
 
-fn stored_batches_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String {
-    let Table { database, name, .. } = table;
-    let mut sql = format!(
-        "SELECT DISTINCT agent_id, batch_seq FROM {database}.`{name}` WHERE (agent_id, batch_seq) IN ({})",
-        tuples(ids)
-    );
-    if let Some(seconds) = table.partition.seconds().map(u64::from) {
-        let from = u64::from(partition) * seconds;
-        // Writing to a `String` cannot fail.
-        let _infallible = write!(
-            sql,
-            " AND time >= toDateTime({from}, 'UTC') AND time < toDateTime64({}, 0, 'UTC')",
-            from + seconds
-        );
-    }
-    sql
-}
-
 /// A table's name with its database, quoted.
 fn qualified(table: &Table) -> String {
     format!("{}.`{}`", table.database, table.name)
-}
-
-/// The cells of a row that an internal statement returned.
-fn row<const CELLS: usize>(cells: Vec<String>) -> Result<[String; CELLS], Error> {
-    cells.try_into().map_err(|_| Error::Unknown(format!("a result does not have {CELLS} columns")))
-}
-
-fn number<T: std::str::FromStr>(cell: &str) -> Result<T, Error> {
-    cell.parse().map_err(|_| Error::Unknown(format!("a result has {cell:?} instead of a number")))
 }
 
 /// Quotes a string as a SQL literal.
@@ -464,15 +521,9 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
-/// Formats batch IDs as a list of SQL tuples.
-fn tuples(ids: &[BatchId]) -> String {
-    let tuples: Vec<_> = ids.iter().map(|id| format!("({},{})", id.agent_id, id.seq)).collect();
-    tuples.join(",")
-}
-
 #[cfg(test)]
 mod tests {
-    use metaflow_schema::tables::{L7_FLOW_LOG, NETWORK_MAP_1M};
+    use std::collections::HashSet;
 
     use super::*;
 
@@ -498,20 +549,6 @@ mod tests {
         assert!(
             names.iter().all(|name| name.starts_with("metaflow-1-")),
             "the prefix is needed to kill them"
-        );
-    }
-
-    #[test]
-    fn batch_lookup_is_limited_to_one_partition() {
-        let ids = [BatchId { agent_id: 1, seq: 2 }, BatchId { agent_id: 3, seq: 4 }];
-        assert_eq!(
-            stored_batches_sql(&L7_FLOW_LOG, 2, &ids),
-            "SELECT DISTINCT agent_id, batch_seq FROM flow_log.`l7_flow_log` WHERE (agent_id, batch_seq) IN \
-             ((1,2),(3,4)) \
-             AND time >= toDateTime(7200, 'UTC') AND time < toDateTime64(10800, 0, 'UTC')"
-        );
-        assert!(
-            stored_batches_sql(&NETWORK_MAP_1M, 1, &ids).contains("time < toDateTime64(172800, 0, 'UTC')")
         );
     }
 }

@@ -19,7 +19,7 @@ use futures::future::{join_all, try_join_all};
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::store::{
-    self, BackupLocation, BackupSize, Chain, Stage, StateTable, Store, regions::Shard,
+    self, BackupLocation, BackupSize, Chain, Stage, StateTable, Store, backup, regions::Shard, retention,
 };
 use metaflow_api::admin::{Backup, BackupRequest, BackupState};
 use metaflow_schema::retention::Signal;
@@ -107,7 +107,7 @@ impl Backups {
 
     async fn plan(&self, &BackupRequest { without_rows, full }: &BackupRequest) -> Result<Job, store::Error> {
         let mut shards = Vec::new();
-        for (shard, server) in self.store.backup_servers()? {
+        for (shard, server) in backup::backup_servers(&self.store)? {
             let location = BackupLocation::find(server, &shard).await?;
             shards.push((shard, location));
         }
@@ -127,7 +127,7 @@ impl Backups {
             Manifest { created: time, has_rows: !without_rows, shards: numbers, ..self.manifest.clone() };
         // The store follows the node with the longest setting.
         for (_, location) in &shards {
-            for (signal, days, _) in location.server().recorded_retention().await? {
+            for (signal, days, _) in retention::recorded_retention(location.server()).await? {
                 manifest
                     .retention_days
                     .entry(signal.name().to_owned())

@@ -13,14 +13,17 @@ use std::{
     time::Duration,
 };
 
-use metaflow_actors::local_state::{ColumnFamily, Disk};
-use metaflow_actors::store::{Allowances, AppliedRetention, Error, Store, StoredPartition};
+use metaflow_actors::{
+    local_state::{ColumnFamily, Disk},
+    store::{Allowances, AppliedRetention, Error, Store, StoredPartition, retention, space},
+};
 use metaflow_schema::retention::{Retention, Signal};
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
-use crate::monitoring::metrics::Reading;
-use crate::{clock, config};
+use crate::{clock, config, monitoring::metrics::Reading};
 
 /// Interval between checks of the free space. The default reserve lasts that long at 200 MB/s.
 const SPACE_INTERVAL: Duration = Duration::from_secs(5);
@@ -131,17 +134,17 @@ impl Maintenance {
         let applied = async {
             let config::Retention { days, unset, keep_free: _ } = &self.config;
             // First, because the setting may be that of an absent node.
-            let days = self.store.inherit_retention(*days, unset).await?;
+            let days = retention::inherit_retention(&self.store, *days, unset).await?;
             if forgets_absent {
-                self.store.forget_absent_nodes().await?;
+                retention::forget_absent_nodes(&self.store).await?;
             }
-            let applied = self.store.apply_retention(self.node_id, days).await?;
+            let applied = retention::apply_retention(&self.store, self.node_id, days).await?;
             let inherited = unset.iter().map(|&signal| (signal, days.days(signal)));
             let mut status = self.lock();
             status.inherited =
                 inherited.filter(|&(signal, days)| days > Retention::default().days(signal)).collect();
             status.retention = applied;
-            Ok(())
+            Ok::<_, Error>(())
         };
         self.record(Step::Retention, applied.await);
     }
@@ -159,11 +162,12 @@ impl Maintenance {
         // The WAL grows as soon as the store lacks room, and must not pass for another program.
         let disk = self.store.is_embedded().then(|| self.disk.clone());
         let wal_bytes = spawn_blocking(move || disk.map_or(0, |disk| disk.used_bytes())).await.unwrap_or(0);
-        let shortage = self.store.shortage(self.config.keep_free.0, wal_bytes, days, allowances).await?;
+        let shortage =
+            space::shortage(&self.store, self.config.keep_free.0, wal_bytes, days, allowances).await?;
         self.lock().missing_bytes = shortage.missing_bytes;
         self.lock().is_foreign_shortage = shortage.is_foreign;
         for partition in &shortage.partitions {
-            self.store.drop_partition(partition).await?;
+            space::drop_partition(&self.store, partition).await?;
             let &StoredPartition { table, start, rows, bytes } = partition;
             tracing::warn!(
                 table = table.name,
@@ -182,7 +186,7 @@ impl Maintenance {
     }
 
     /// Logs only the first of a step's consecutive failures.
-    fn record(&self, step: Step, result: Result<(), Error>) {
+    fn record(&self, step: Step, result: Result<(), impl std::fmt::Display>) {
         let mut status = self.lock();
         match result {
             Ok(()) => drop(status.errors.remove(&step)),

@@ -114,34 +114,38 @@ test("navigates from the service list to a service and back, keeping the filter"
 
 test("a service's page queries only its open tab, and charts pending requests if any", async () => {
   const sent = [];
-  const count = (text) => sent.filter((sql) => sql.includes(text)).length;
+  const count = (text) => sent.filter((address) => address.includes(text)).length;
   let hasPending = false;
-  await page.route("**/v1/query/", (route) => {
-    const body = new URLSearchParams(route.request().postData());
-    sent.push(body.get("sql") ?? "");
+  await page.route("**/v1/service/**", async (route) => {
+    sent.push(route.request().url());
+    if (!hasPending || !sent.at(-1).includes("/traffic?")) return route.continue();
     // No request of the shop waits that long.
-    if (hasPending) body.set("sql", sent.at(-1).replace("Sum(pending)", "Sum(request)"));
-    return route.continue({ postData: `${body}` });
+    const json = await (await route.fetch()).json();
+    return route.fulfill({
+      json: { ...json, pending: json.points.map(({ time }) => ({ time, pending: 1 })) },
+    });
   });
   await page.goto(`${url}/service/nginx`);
   await page.getByRole("table", { name: "Endpoints" }).waitFor();
-  await waitFor(async () => count("GROUP BY endpoint") >= 2, 120);
-  assert.deepEqual(["AS server_resets", "AS callee", "AS waiting\nFROM"].map(count), [0, 0, 0]);
+  await waitFor(async () => count("by=endpoint") >= 2, 120);
+  assert.deepEqual(["/network?", "by=callee"].map(count), [0, 0]);
   await tab("Network").click();
   await page.getByText("New connections").waitFor();
-  const endpoints = count("GROUP BY endpoint");
-  await waitFor(async () => count("AS server_resets") >= 2, 120);
-  assert.equal(count("GROUP BY endpoint"), endpoints);
+  const endpoints = count("by=endpoint");
+  await waitFor(async () => count("/network?") >= 2, 120);
+  assert.equal(count("by=endpoint"), endpoints);
+  assert.equal(await page.getByRole("img", { name: /Pending requests/ }).count(), 0);
   hasPending = true;
   await page.getByRole("img", { name: /Pending requests/ }).waitFor({ timeout: 60_000 });
+  hasPending = false;
   // A fixed range is not refreshed.
   const [from, to] = [Date.now() - 900_000, Date.now()].map((it) => new Date(it).toISOString());
   await page.goto(`${url}/service/nginx?from=${from}&to=${to}`);
   await page.getByRole("img", { name: /Requests per second/ }).waitFor();
-  const charts = count("AS client_errors");
+  const charts = count("/traffic?");
   await tab("Network").click();
   await page.getByText("New connections").waitFor();
-  assert.equal(count("AS client_errors"), charts);
+  assert.equal(count("/traffic?"), charts);
 });
 
 test("a chain of calls is followed on one tab, which Back and a reload keep", async () => {
@@ -613,25 +617,25 @@ test("a trace with thousands of spans is virtualized and keyboard-navigable", as
   await page.waitForURL((address) => address.searchParams.get("span") === id(100));
 });
 
-/** Mocks query results for 2,000 services, a quarter of which call four others each. */
-function manyServices(sql) {
-  const now = Math.floor(Date.now() / 1000);
+/** Mocks the list and the map of 2,000 services, a quarter of which call four others each. */
+function manyServices() {
   const name = (at) => `team-${at % 40}/service-${at}`;
-  const made = (columns, row, count = 2_000) => ({ columns, values: Array.from({ length: count }, row) });
-  if (sql.includes("Uniq(unit)")) return made(["service", "unit"], () => [2_000, 1], 1);
-  if (sql.includes("AS client")) {
-    const row = (_, at) => [name(at >> 2), name(at), 1e6 / (at + 1), now - 900];
-    return made(["client", "server", "requests", "first"], row);
-  }
-  const row = (_, at) => [name(at), "process", 1e6 / (at + 1), now - 900];
-  return made(["auto_service", "kind", "requests", "first"], row);
+  const all = Array.from({ length: 2_000 }, (_, at) => ({
+    ...{ name: name(at), client: name(at >> 2), server: name(at), protocol: "HTTP", protocols: ["HTTP"] },
+    ...{ instances: 1, last_minute: Date.now() / 1_000, callers: [], callers_count: 0, rates: [] },
+    figures: {
+      requests: 1e6 / (at + 1),
+      rate: 1e3 / (at + 1),
+      client_errors: 0,
+      server_errors: 0,
+      timeouts: 0,
+    },
+  }));
+  return { services: all, calls: all, group: "service", groups: ["service"], attributes: [], notes: [] };
 }
 
 test("the table and map stay usable with 2,000 services", async () => {
-  await page.route("**/v1/query/", (route) => {
-    const result = manyServices(new URLSearchParams(route.request().postData()).get("sql"));
-    return route.fulfill({ json: { OPT_STATUS: "SUCCESS", DESCRIPTION: "", result } });
-  });
+  await page.route(/\/v1\/(services|map)\?/, (route) => route.fulfill({ json: manyServices() }));
   await page.goto(`${url}/services`);
   await page.getByText("100 of 2000").waitFor();
   await page.getByRole("searchbox").fill("service-1");

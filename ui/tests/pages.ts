@@ -7,7 +7,7 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 
-import { namedHits, SELECTOR_STATEMENT } from "../src/app/search";
+import { namedHits, recentNamespaces } from "../src/app/search";
 import { arrivals } from "../src/cluster/arrivals";
 import { staleness } from "../src/cluster/staleness";
 import { trusted } from "../src/dashboards/data/interpolate";
@@ -15,26 +15,22 @@ import { PAGE_DASHBOARDS, UI_VARIABLE } from "../src/dashboards/data/links";
 import { sectionsOf, type Model } from "../src/dashboards/data/model";
 import { runPanel } from "../src/dashboards/data/queries";
 import { bindAll } from "../src/dashboards/data/variables";
-import { exceptions } from "../src/errors/errors";
-import { loadFailures, loadFailureSeries } from "../src/errors/failures";
+import { loadExceptions, loadFailures } from "../src/errors/errors";
 import { countedPart, loadFacets } from "../src/explorer/analysis/facets";
 import { loadPage } from "../src/explorer/list/list";
 import { loadOverview } from "../src/explorer/overview";
 import { LOGS, REQUESTS, SPANS, type Selection } from "../src/explorer/signals";
 import { hostCharts, processCharts, processes } from "../src/hosts/usage";
-import { incidents, servicesStatement } from "../src/incidents/incidents";
-import * as map from "../src/map/map";
+import { activeServices, incidents } from "../src/incidents/incidents";
+import { loadMap } from "../src/map/map";
 import { serviceHints } from "../src/profiles/profiles";
 import * as service from "../src/services/service";
 import { loadServices } from "../src/services/services";
-import { loadTags } from "../src/services/tags";
 import { names } from "../src/shared/api/catalog";
-import { get, post, query } from "../src/shared/api/client";
+import { get, post } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
 import { call, matrix, metrics } from "../src/shared/api/prometheus";
 import { term } from "../src/shared/filter/filter";
-import { scannedPart, type Scan } from "../src/shared/filter/scan";
-import { queryRequests } from "../src/shared/filter/statement";
 import * as trace from "../src/traces/trace";
 
 interface Time {
@@ -105,24 +101,20 @@ async function filled<T>(result: Promise<T>, items: (result: T) => unknown[]): P
   if (!items(await result).length) throw new Error("the page is empty");
   return result;
 }
-const withRows = (sql: string) => filled(query(sql), ({ rows }) => rows);
-
-const partOf = (scan: Scan) => scannedPart(query, scan, now()) as Promise<Time | undefined>;
 
 const listed = (selection: Selection & { time: Time }, limit?: number) =>
-  loadPage(query, { ...selection, columns: selection.signal.columns }, limit);
+  loadPage({ ...selection, columns: selection.signal.columns }, signal, limit);
 
 function explorer(selection: Selection & { time: Time }): unknown[] {
-  const overview = partOf({ ...selection, scope: selection.signal.name }).then((part) =>
-    loadOverview(query, selection, rangeOf(part ?? selection.time), part),
-  );
+  const overview = loadOverview(selection, rangeOf(selection.time), signal);
   const list = listed(selection);
-  const facets = overview.then((it) =>
-    loadFacets(query, selection, selection.signal.facets, countedPart(it, it.range) ?? it.part),
-  );
+  const facets = overview.then((it) => {
+    const time = countedPart(it, it.range) ?? (it.part_seconds ? it.range : selection.time);
+    return loadFacets({ ...selection, time }, selection.signal.facets, signal);
+  });
   return [
     filled(overview, ({ totals }) => totals.filter(Boolean)),
-    filled(facets, (all) => all[0]!.values),
+    filled(facets, (it) => it.facets[0]!.values),
     filled(list, ({ entries }) => entries),
   ];
 }
@@ -130,45 +122,42 @@ function explorer(selection: Selection & { time: Time }): unknown[] {
 function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> {
   const { service: name, traceId, logText, host, instanceTag, streamLabel, filters } = subjects;
   const servicesPage = (filter: string) => (time: Time) => [
-    partOf({ time, filter }).then((part = time) =>
-      loadServices(withRows, { time: part, filter }, rangeOf(part)),
-    ),
+    filled(loadServices(time, filter, signal), ({ services }) => services),
     diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], filter, signal)),
   ];
   const mapPage = (filter: string) => (time: Time) => [
     healthForMap(time, filter, signal),
-    query(map.ATTRIBUTES),
-    partOf({ time, filter }).then(async (counted = time) => {
-      const group = map.defaultGroup(await map.loadCounts(query, counted, filter));
-      const part = (await partOf({ time, filter, pairs: group.tag })) ?? time;
-      const calls = await map.callsStatement(query, group, part, filter);
-      const found = queryRequests(query, calls, part, rangeOf(part), { isFiltered: Boolean(filter) });
-      return filled(found, ({ rows }) => rows);
-    }),
+    filled(loadMap(time, filter, signal), ({ calls }) => calls),
   ];
   // From a link to the tab. A click on it sends only the tab's own requests.
   const servicePage = (tab: service.Tab) => (time: Time) => {
-    const [sql, range] = [service.statements(name, time, ""), rangeOf(time)];
-    const figures = (sql: string) => service.loadFigures(query, sql, time, range);
+    const range = rangeOf(time);
+    const details = (by: service.DetailKind) => service.loadDetails(name, time, "", signal, { by });
     const tabs: Record<service.Tab, () => unknown[]> = {
-      endpoints: () => [figures(sql.endpoints)],
+      endpoints: () => [details("endpoint")],
       instances: () => [
-        figures(sql.instances),
+        details("instance"),
         ...processCharts({ service: name }, ["host", "pod", "process"], range).map(({ query }) =>
           matrix(query, range, signal, { stepMin: 30 }),
         ),
         serviceHints(name, range, signal),
       ],
-      dependencies: () => [figures(sql.callers), figures(sql.callees), query(sql.callerLatency)],
-      network: () => [service.loadNetwork(query, sql.network, time, range)],
+      dependencies: () => [
+        details("caller"),
+        details("callee"),
+        service.loadTraffic(name, time, "", signal, { as_clients: true }),
+      ],
+      network: () => [service.loadNetwork(name, time, "", signal)],
       logs: () => {
         const lines = listed({ signal: LOGS, time, filter: term("service", name) }, service.LOG_LINES);
         return [filled(lines, (it) => it.entries)];
       },
     };
     return [
-      query(sql.served),
-      loadTags(withRows, name, time, ""),
+      filled(service.loadTraffic(name, time, "", signal), ({ points }) =>
+        points.filter(({ figures }) => figures.requests),
+      ),
+      filled(service.loadTags(name, time, "", signal), ({ tags }) => tags),
       ...tabs[tab](),
       diagnose(time, signal, name),
       changes(name, time, now(), `${Date.now()}`),
@@ -182,7 +171,10 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     "filter-pod": servicesPage(filters.pod),
     "filter-no-namespace": servicesPage("-namespace=team-3"),
     "filter-no-endpoint": servicesPage("-endpoint=/health"),
-    overview: (time) => [withRows(servicesStatement(time, "")), incidents(rangeOf(time), signal)],
+    overview: (time) => [
+      filled(activeServices(time, "", signal), ({ services }) => services),
+      incidents(rangeOf(time), signal),
+    ],
     slos: () => [filled(get<{ objectives: unknown[] }>("/v1/objectives"), (it) => it.objectives)],
     diagnosis: () => [get("/v1/diagnosis")],
     map: mapPage(""),
@@ -197,9 +189,8 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     "filter-request-text": (time) => explorer({ signal: REQUESTS, time, filter: filters.text }),
     "filter-failures": (time) => explorer({ signal: REQUESTS, time, filter: filters.failures }),
     errors: (time) => [
-      filled(loadFailures(query, time, ""), ({ rows }) => rows),
-      loadFailureSeries(query, time, ""),
-      filled(exceptions(time, rangeOf(time), "", signal), ({ groups }) => groups),
+      filled(loadFailures(time, "", signal), ({ groups }) => groups),
+      filled(loadExceptions(time, "", signal), ({ groups }) => groups),
     ],
     host: (time) => [
       ...hostCharts(host, rangeOf(time)).map(({ query }) =>
@@ -222,7 +213,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
       });
     },
     // Once per visit, and for each word that is typed.
-    navigation: () => [query(SELECTOR_STATEMENT), filled(namedHits(query, name), ({ hits }) => hits)],
+    navigation: () => [recentNamespaces(signal), filled(namedHits(name, signal), ({ hits }) => hits)],
     completion: () =>
       [instanceTag, "auto_service"].map((tag) =>
         filled(names({ kind: "values", table: "requests", tag, typed: name }), (values) => values),

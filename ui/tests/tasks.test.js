@@ -402,10 +402,9 @@ http { access_log off; ${paths.join(" ")}
 
 test("a long scan is only run on request, and can be stopped", async () => {
   let isSlow = false;
-  await page.route("**/v1/query/", (route) => {
-    const { sql } = route.request().postDataJSON();
-    const json = { DESCRIPTION: "", result: { columns: ["stored"], values: [[1e9]] } };
-    if (sql.includes("AS stored")) return route.fulfill({ json });
+  await page.route(/\/v1\/services\?/, (route) => {
+    const json = { services: [], notes: [], part_seconds: 300 };
+    if (route.request().url().includes("limit_scan=true")) return route.fulfill({ json });
     if (!isSlow) return route.fallback();
   });
   const [from, to] = [start - 86_400, start].map((it, at) => rangeFrom(it).split("&")[at]);
@@ -427,11 +426,9 @@ test("a long scan is only run on request, and can be stopped", async () => {
 test("a page that is slow to load is refreshed less often", async () => {
   const { promise: isLoaded, resolve: load } = Promise.withResolvers();
   let loads = 0;
-  await page.route("**/v1/query/", async (route) => {
-    if (route.request().postDataJSON().sql.includes("GROUP BY t, bound")) {
-      loads += 1;
-      await isLoaded;
-    }
+  await page.route("**/v1/explore/chart", async (route) => {
+    loads += 1;
+    await isLoaded;
     return route.fallback();
   });
   /** Lets this many seconds pass in the page, and returns whether that made it load again. */

@@ -1,21 +1,37 @@
 //! Polls a table for the rows that have been inserted since the last poll; see [`metaflow_query::tail`].
 
-use metaflow_api::tail::{TailRequest, TailResponse, TailTable};
 use metaflow_query::{
     Request, Selection, compile_list,
     selection::Aggregate,
     tail::{Cursor, Inserts, Poll},
 };
-use metaflow_schema::{
-    Table,
-    tables::{LOGS, SPANS},
-};
+use metaflow_schema::Table;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::{Error, Querier, Rows};
 use crate::store::{Store, regions::MissingShards};
 
 const ATTEMPTS_MAX: usize = 3;
+
+/// One poll of a tail.
+#[derive(Debug)]
+pub struct TailQuery {
+    pub table: &'static Table,
+    /// A `SELECT` from that table, without aggregates. A condition on `time` would hide late rows.
+    pub sql: String,
+    /// That of the previous poll. Without it, the query reads all rows stored so far.
+    pub cursor: Option<String>,
+}
+
+/// A query's result for the rows that have been stored since its cursor.
+#[derive(Debug, Default)]
+pub struct NewRows {
+    pub rows: Vec<Vec<Value>>,
+    /// How many more of them match than its `LIMIT` allows. 0 without a cursor.
+    pub skipped: u64,
+    pub cursor: String,
+}
 
 impl Querier<Store> {
     /// Has `read` read the new rows, if there are any, and returns the cursor for the next poll. Without a
@@ -49,24 +65,18 @@ impl Querier<Store> {
             .into())
     }
 
-    /// Polls with a query in SQL. The caller fills in `partial`.
-    pub async fn tail_sql(&self, request: &TailRequest, now_ms: u64) -> Result<TailResponse, Error> {
+    /// Polls with a query in SQL.
+    pub async fn tail_sql(&self, request: &TailQuery, now_ms: u64) -> Result<NewRows, Error> {
         self.ticket.set_text(&request.sql);
         let cursor = request.cursor.as_deref().map(str::parse::<Cursor>).transpose()?;
         let read = |querier: Self, inserts| async move { querier.read_new(request, inserts, now_ms).await };
-        let (response, cursor) = self.tail(table_of(request), cursor, now_ms, read).await?;
-        Ok(TailResponse { cursor: cursor.to_string(), ..response })
+        let (response, cursor) = self.tail(request.table, cursor, now_ms, read).await?;
+        Ok(NewRows { cursor: cursor.to_string(), ..response })
     }
 
-    async fn read_new(
-        &self,
-        request: &TailRequest,
-        inserts: Inserts,
-        now_ms: u64,
-    ) -> Result<TailResponse, Error> {
+    async fn read_new(&self, request: &TailQuery, inserts: Inserts, now_ms: u64) -> Result<NewRows, Error> {
         let (mut rows, limit) = self.run_list(request, inserts.clone(), now_ms, |list| list).await?;
         let values = rows.collect().await?;
-        let columns = rows.columns.iter().map(|column| column.name.clone()).collect();
         let mut skipped = 0;
         if inserts.seconds.is_some() && values.len() as u64 == limit {
             let count = |list: Selection| {
@@ -76,38 +86,29 @@ impl Querier<Store> {
             let (mut total, _) = self.run_list::<(u64,)>(request, inserts, now_ms, count).await?;
             skipped = total.next().await?.map_or(0, |(total,)| total.saturating_sub(limit));
         }
-        Ok(TailResponse { columns, values, skipped, ..TailResponse::default() })
+        Ok(NewRows { rows: values, skipped, cursor: String::new() })
     }
 
     /// Runs the request's query on these inserts, after a change to it. Also returns its limit.
     async fn run_list<R: DeserializeOwned>(
         &self,
-        request: &TailRequest,
+        request: &TailQuery,
         inserts: Inserts,
         now_ms: u64,
         change: fn(Selection) -> Selection,
     ) -> Result<(Rows<R>, u64), Error> {
-        let family = table_of(request).family;
+        let family = request.table.family;
         let sql = request.sql.clone();
-        let timezone = request.timezone.clone();
         let now_seconds = seconds(now_ms);
         let is_distributed = self.source.is_distributed();
         let view = self.view(&self.needs(family, now_seconds)).await;
         let compile = move || {
-            let request =
-                Request { database: None, now_seconds, timezone: timezone.as_deref(), is_distributed };
+            let request = Request { database: None, now_seconds, timezone: None, is_distributed };
             compile_list(&sql, family, &request, view, |list| change(inserts.restrict(list)))
         };
         let statement = self.compile(compile).await?;
         let limit = statement.limits.rows;
         Ok((self.run(statement).await?, limit))
-    }
-}
-
-fn table_of(request: &TailRequest) -> &'static Table {
-    match request.table {
-        TailTable::Logs => &LOGS,
-        TailTable::Spans => &SPANS,
     }
 }
 

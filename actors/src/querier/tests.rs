@@ -71,6 +71,7 @@ async fn querier(response: Option<Result<&'static [u8], u32>>) -> Querier<FakeBa
         timeout: Duration::from_secs(5),
         memory_bytes: Some(1 << 30),
         retention: Retention::default(),
+        cache_bytes: 0,
     };
     let supervisor = Supervisor::start().await.unwrap();
     Querier::start(&supervisor, FakeBackend { response, ..FakeBackend::default() }, config).await.unwrap()

@@ -150,9 +150,9 @@ impl<S: QueryBackend> Querier<S> {
         let (mut rounds, mut grew) = (0, !found.rows.is_empty());
         while grew && rounds < ROUNDS_MAX && !found.truncated {
             let before = found.rows.len();
-            // First other observations of the same requests, then what their client and server processes did
-            // in the meantime.
-            for part in [Keys::network_keys, Keys::syscall_keys] {
+            // One statement finds other observations of the same requests, and what their client and server
+            // processes did in the meantime. The second does the latter for what is new, if anything is.
+            for part in [std::convert::identity, Keys::syscall_keys] {
                 let mut keys = Keys::default();
                 found.rows.iter().for_each(|row| keys.add(row));
                 let span = TimeSpan::around(&found.rows);

@@ -9,7 +9,7 @@ use std::{
 
 use metaflow_schema::{Rows, Table};
 
-use super::{Error, Extent, FencingToken, Insert, Pushes, Store};
+use super::{Error, Extent, FencingToken, Insert, Pushes, Store, fence, mirror, pushes, rollup};
 use crate::runtime::rows::BatchId;
 
 /// How often to check whether inserts have ended; most take less than this.
@@ -44,7 +44,7 @@ pub trait StoreAccess: Send + Sync + Sized {
     /// See [`Store::kill`].
     fn kill(&self, query_id: &str) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// See [`Store::stored_batches`].
+    /// See `fence::stored_batches`.
     fn stored_batches(
         &self,
         table: &'static Table,
@@ -52,14 +52,14 @@ pub trait StoreAccess: Send + Sync + Sized {
         ids: &[BatchId],
     ) -> impl Future<Output = Result<HashSet<BatchId>, Error>> + Send;
 
-    /// See [`Store::stored_pushes`].
+    /// See `pushes::stored_pushes`.
     fn stored_pushes(
         &self,
         table: &'static Table,
         pushes: &Pushes,
     ) -> impl Future<Output = Result<HashSet<u64>, Error>> + Send;
 
-    /// See [`Store::write_claims`].
+    /// See `fence::write_claims`.
     fn write_claims(
         &self,
         table: &'static Table,
@@ -68,16 +68,16 @@ pub trait StoreAccess: Send + Sync + Sized {
         token: FencingToken,
     ) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// See [`Store::running_inserts`].
+    /// See `fence::running_inserts`.
     fn running_inserts(
         &self,
         table: &'static Table,
     ) -> impl Future<Output = Result<HashSet<String>, Error>> + Send;
 
-    /// See [`Store::kill_async`].
+    /// See `fence::kill_async`.
     fn kill_async(&self, query_id: &str) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// See [`Store::highest_token`].
+    /// See `fence::highest_token`.
     fn highest_token(
         &self,
         table: &'static Table,
@@ -120,8 +120,9 @@ impl StoreAccess for Store {
         write: impl Fn(Option<Self>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         let (write, extent) = (&write, Extent::of_rows(rows));
-        let result = self.mirrored(extent, |server| async move { Ok(write(Some(server)).await) }).await;
-        self.record_insert(rows);
+        let result =
+            mirror::mirrored(self, extent, |server| async move { Ok(write(Some(server)).await) }).await;
+        rollup::record_insert(self, rows);
         result
     }
 
@@ -161,11 +162,11 @@ impl StoreAccess for Store {
         partition: u32,
         ids: &[BatchId],
     ) -> Result<HashSet<BatchId>, Error> {
-        self.stored_batches(table, partition, ids).await
+        fence::stored_batches(self, table, partition, ids).await
     }
 
     async fn stored_pushes(&self, table: &'static Table, pushes: &Pushes) -> Result<HashSet<u64>, Error> {
-        self.stored_pushes(table, pushes).await
+        pushes::stored_pushes(self, table, pushes).await
     }
 
     async fn write_claims(
@@ -175,18 +176,18 @@ impl StoreAccess for Store {
         ids: &[BatchId],
         token: FencingToken,
     ) -> Result<(), Error> {
-        self.write_claims(table, partition, ids, token).await
+        fence::write_claims(self, table, partition, ids, token).await
     }
 
     async fn running_inserts(&self, table: &'static Table) -> Result<HashSet<String>, Error> {
-        self.running_inserts(table).await
+        fence::running_inserts(self, table).await
     }
 
     async fn kill_async(&self, query_id: &str) -> Result<(), Error> {
-        self.kill_async(query_id).await
+        fence::kill_async(self, query_id).await
     }
 
     async fn highest_token(&self, table: &'static Table, partition: u32) -> Result<FencingToken, Error> {
-        self.highest_token(table, partition).await
+        fence::highest_token(self, table, partition).await
     }
 }

@@ -8,6 +8,7 @@ mod marks;
 
 use std::time::Duration;
 
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     TABLES, Table,
     ddl::{self, BACKUP_DATABASE, BACKUP_DISK, DROPPED, ID_RANGES, RESOURCES, SHARED_NAMES},
@@ -18,9 +19,14 @@ use metaflow_schema::{
         summaries::DAYS,
     },
 };
+use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use super::{Error, Store, client, number, qualified, quoted, regions::Shard, retention::SYSTEM_NAME, row};
+use super::{
+    Error, Store, client, qualified, quoted,
+    regions::Shard,
+    retention::{self, SYSTEM_NAME, expiring_tables},
+};
 
 pub use chain::Chain;
 
@@ -50,6 +56,23 @@ pub enum Stage {
     Rows,
     /// The tables that give meaning to IDs and to missing rows, and a [`StateTable`].
     Names,
+}
+
+/// The mutations that have not finished.
+#[derive(Row, Deserialize)]
+struct Mutations {
+    parts: i64,
+    failed_at: u32,
+    reason: String,
+}
+
+/// A `BACKUP` or `RESTORE`.
+#[derive(Row, Deserialize)]
+struct Operation {
+    state: String,
+    error: String,
+    total_size: u64,
+    compressed_size: u64,
 }
 
 impl Stage {
@@ -105,123 +128,123 @@ pub struct StateTable {
     name: String,
 }
 
-impl Store {
-    /// A complete server of each shard of this region. Mirrors merge their parts differently, so only the
-    /// same server shares files with the previous backup: this is the first by URL.
-    pub fn backup_servers(&self) -> Result<Vec<(Shard, Self)>, Error> {
-        let topology = self.topology();
-        if topology.servers.len() <= 1 && topology.own.is_first() {
-            return Ok(vec![(topology.own.clone(), self.clone())]);
-        }
-        let choose = |shard: Shard| {
-            let complete = |url: &&String| topology.is_reachable(url) && topology.is_complete(url);
-            let server =
-                topology.members_of(&shard).map(|(url, _)| url).find(complete).map(|url| self.at(url));
-            let name = shard.to_string();
-            let error = || Error::Setup(format!("no complete server of shard {name:?} is reachable"));
-            Ok((shard, server.ok_or_else(error)?))
+/// A complete server of each shard of this region. Mirrors merge their parts differently, so only the
+/// same server shares files with the previous backup: this is the first by URL.
+pub fn backup_servers(store: &Store) -> Result<Vec<(Shard, Store)>, Error> {
+    let topology = store.topology();
+    if topology.servers.len() <= 1 && topology.own.is_first() {
+        return Ok(vec![(topology.own.clone(), store.clone())]);
+    }
+    let choose = |shard: Shard| {
+        let complete = |url: &&String| topology.is_reachable(url) && topology.is_complete(url);
+        let server = topology.members_of(&shard).map(|(url, _)| url).find(complete).map(|url| store.at(url));
+        let name = shard.to_string();
+        let error = || Error::Setup(format!("no complete server of shard {name:?} is reachable"));
+        Ok((shard, server.ok_or_else(error)?))
+    };
+    topology.region_shards().into_iter().map(choose).collect()
+}
+
+/// The tables of a backup that have rows, with their number.
+pub async fn used_tables(store: &Store) -> Result<Vec<(String, u64)>, Error> {
+    let names = Stage::ALL.into_iter().flat_map(Stage::tables).map(|it| quoted(&it.replace('`', "")));
+    let sql = format!(
+        "SELECT concat(database, '.', table) AS full_name, sum(rows) FROM system.parts WHERE active AND \
+         rows > 0 AND full_name IN ({}) GROUP BY 1 ORDER BY 1",
+        Vec::from_iter(names).join(", ")
+    );
+    store.select(&sql).await
+}
+
+/// Keeps nodes from reusing the IDs that were assigned after a backup was made, because agents still have
+/// theirs. A foreign claim closes the known ranges, and another one skips those that follow.
+pub async fn skip_id_ranges(store: &Store) -> Result<(), Error> {
+    let sql = format!(
+        "INSERT INTO {ID_RANGES} (node, number, holder) \
+         SELECT DISTINCT node, number, 0 FROM {ID_RANGES} UNION ALL \
+         SELECT node, toUInt32(max(number) + least({SKIPPED_RANGES}, intDiv({RANGE_MAX} - max(number), \
+         2))), 0 FROM {ID_RANGES} WHERE node > 0 GROUP BY node"
+    );
+    store.write(&sql).await
+}
+
+/// Gives restored tables this node's retention, and lets their rows expire again.
+pub async fn resume_expiry(store: &Store, node_id: u16, retention: Retention) -> Result<(), Error> {
+    // An older backup is still getting new indexes. A change of the TTL would time out behind those.
+    wait_for_mutations(store, "build the new indexes").await?;
+    retention::apply_retention(store, node_id, retention).await?;
+    // Until then, each part has the time at which it would have expired under the old retention.
+    wait_for_mutations(store, "apply the retention").await?;
+    switch_expiry(store, "START").await
+}
+
+async fn wait_for_mutations(store: &Store, purpose: &str) -> Result<(), Error> {
+    let names: Vec<_> = expiring_tables().map(|(name, _)| quoted(&name)).collect();
+    let pending = format!(
+        "SELECT toInt64(sum(parts_to_do)) AS parts, toUInt32(max(latest_fail_time)) AS failed_at, \
+         argMax(latest_fail_reason, latest_fail_time) AS reason \
+         FROM system.mutations WHERE NOT is_done AND {SYSTEM_NAME} IN ({}) HAVING count() > 0",
+        names.join(", ")
+    );
+    let (started, mut last_progress, mut last_logged) = (Instant::now(), Instant::now(), Instant::now());
+    let (mut known_parts, mut known_failure) = (-1, 0);
+    loop {
+        let failure = match store.select(&pending).await.map(|mut rows| rows.pop()) {
+            Ok(None) => return Ok(()),
+            Ok(Some(Mutations { parts, failed_at, reason })) => {
+                if last_logged.elapsed() >= PROGRESS_INTERVAL {
+                    tracing::info!(parts_left = %parts, "waiting for ClickHouse to {purpose}");
+                    last_logged = Instant::now();
+                }
+                if reason.is_empty() || parts != known_parts {
+                    last_progress = Instant::now();
+                }
+                // The reason also stays while another attempt is going well.
+                let has_failed_again = !reason.is_empty() && failed_at != known_failure;
+                (known_parts, known_failure) = (parts, failed_at);
+                has_failed_again.then(|| Error::Setup(format!("failed to {purpose}: {reason}")))
+            }
+            Err(error) => Some(error),
         };
-        topology.region_shards().into_iter().map(choose).collect()
-    }
-
-    /// The tables of a backup that have rows, with their number.
-    pub async fn used_tables(&self) -> Result<Vec<(String, u64)>, Error> {
-        let names = Stage::ALL.into_iter().flat_map(Stage::tables).map(|it| quoted(&it.replace('`', "")));
-        let sql = format!(
-            "SELECT concat(database, '.', table) AS full_name, sum(rows) FROM system.parts WHERE active AND \
-             rows > 0 AND full_name IN ({}) GROUP BY 1 ORDER BY 1",
-            Vec::from_iter(names).join(", ")
-        );
-        let parse = |cells| row(cells).and_then(|[name, rows]| Ok((name, number(&rows)?)));
-        self.rows(&sql).await?.into_iter().map(parse).collect()
-    }
-
-    /// Keeps nodes from reusing the IDs that were assigned after a backup was made, because agents still have
-    /// theirs. A foreign claim closes the known ranges, and another one skips those that follow.
-    pub async fn skip_id_ranges(&self) -> Result<(), Error> {
-        let sql = format!(
-            "INSERT INTO {ID_RANGES} (node, number, holder) \
-             SELECT DISTINCT node, number, 0 FROM {ID_RANGES} UNION ALL \
-             SELECT node, toUInt32(max(number) + least({SKIPPED_RANGES}, intDiv({RANGE_MAX} - max(number), \
-             2))), 0 FROM {ID_RANGES} WHERE node > 0 GROUP BY node"
-        );
-        self.write(&sql).await
-    }
-
-    /// Gives restored tables this node's retention, and lets their rows expire again.
-    pub async fn resume_expiry(&self, node_id: u16, retention: Retention) -> Result<(), Error> {
-        // An older backup is still getting new indexes. A change of the TTL would time out behind those.
-        self.wait_for_mutations("build the new indexes").await?;
-        self.apply_retention(node_id, retention).await?;
-        // Until then, each part has the time at which it would have expired under the old retention.
-        self.wait_for_mutations("apply the retention").await?;
-        self.switch_expiry("START").await
-    }
-
-    async fn wait_for_mutations(&self, purpose: &str) -> Result<(), Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
-        let pending = format!(
-            "SELECT sum(parts_to_do), max(latest_fail_time), argMax(latest_fail_reason, latest_fail_time) \
-             FROM system.mutations WHERE NOT is_done AND {SYSTEM_NAME} IN ({}) HAVING count() > 0",
-            names.join(", ")
-        );
-        let (started, mut last_progress, mut last_logged) = (Instant::now(), Instant::now(), Instant::now());
-        let (mut known_parts, mut known_failure) = (String::new(), String::new());
-        loop {
-            let failure = match self.rows(&pending).await.map(|mut rows| rows.pop()) {
-                Ok(None) => return Ok(()),
-                Ok(Some(cells)) => {
-                    let [parts, failed_at, reason] = row(cells)?;
-                    if last_logged.elapsed() >= PROGRESS_INTERVAL {
-                        tracing::info!(parts_left = %parts, "waiting for ClickHouse to {purpose}");
-                        last_logged = Instant::now();
-                    }
-                    if reason.is_empty() || parts != known_parts {
-                        last_progress = Instant::now();
-                    }
-                    // The reason also stays while another attempt is going well.
-                    let has_failed_again = !reason.is_empty() && failed_at != known_failure;
-                    (known_parts, known_failure) = (parts, failed_at);
-                    has_failed_again.then(|| Error::Setup(format!("failed to {purpose}: {reason}")))
-                }
-                Err(error) => Some(error),
-            };
-            if let Some(error) = failure.filter(|_| last_progress.elapsed() >= MUTATION_FAILURE_TIMEOUT) {
-                return Err(error);
-            }
-            sleep(poll_interval(started)).await;
+        if let Some(error) = failure.filter(|_| last_progress.elapsed() >= MUTATION_FAILURE_TIMEOUT) {
+            return Err(error);
         }
+        sleep(poll_interval(started)).await;
     }
+}
 
-    async fn switch_expiry(&self, action: &str) -> Result<(), Error> {
-        for (table, _) in self.definitions().await? {
-            self.execute(&format!("SYSTEM {action} TTL MERGES {table}"), &[]).await?;
-        }
-        Ok(())
+async fn switch_expiry(store: &Store, action: &str) -> Result<(), Error> {
+    for (table, _) in retention::definitions(store).await? {
+        store.execute(&format!("SYSTEM {action} TTL MERGES {table}"), &[]).await?;
     }
+    Ok(())
+}
 
-    /// Runs a `BACKUP` or `RESTORE`, which may take hours, without a connection that lasts as long.
-    async fn run_async(&self, statement: &str, settings: &[String]) -> Result<BackupSize, Error> {
-        let id = quoted(&self.query_id());
-        let settings = [settings, &[format!("id = {id}")]].concat().join(", ");
-        self.execute(&format!("{statement} SETTINGS {settings} ASYNC"), &[]).await?;
-        let status =
-            format!("SELECT status, error, total_size, compressed_size FROM system.backups WHERE id = {id}");
-        let (started, mut last_report) = (Instant::now(), Instant::now());
-        loop {
-            sleep(poll_interval(started)).await;
-            let cells = match self.rows(&status).await {
-                Err(_) if last_report.elapsed() < SILENCE_TIMEOUT => continue,
-                rows => rows?.pop().ok_or_else(|| Error::Setup("ClickHouse has restarted".to_owned()))?,
-            };
-            let [status, error, total, written] = row(cells)?;
-            match status.as_str() {
-                "CREATING_BACKUP" | "RESTORING" => last_report = Instant::now(),
-                "BACKUP_CREATED" | "RESTORED" => {
-                    return Ok(BackupSize { total_bytes: number(&total)?, written_bytes: number(&written)? });
-                }
-                _ => return Err(client::classify_response(error)),
+/// Runs a `BACKUP` or `RESTORE`, which may take hours, without a connection that lasts as long.
+async fn run_async(store: &Store, statement: &str, settings: &[String]) -> Result<BackupSize, Error> {
+    let id = quoted(&store.query_id());
+    let settings = [settings, &[format!("id = {id}")]].concat().join(", ");
+    store.execute(&format!("{statement} SETTINGS {settings} ASYNC"), &[]).await?;
+    let status = format!(
+        "SELECT toString(status) AS state, error, total_size, compressed_size FROM system.backups \
+         WHERE id = {id}"
+    );
+    let (started, mut last_report) = (Instant::now(), Instant::now());
+    loop {
+        sleep(poll_interval(started)).await;
+        let operation = match store.select::<Operation>(&status).await {
+            Err(_) if last_report.elapsed() < SILENCE_TIMEOUT => continue,
+            rows => rows?.pop().ok_or_else(|| Error::Setup("ClickHouse has restarted".to_owned()))?,
+        };
+        match operation.state.as_str() {
+            "CREATING_BACKUP" | "RESTORING" => last_report = Instant::now(),
+            "BACKUP_CREATED" | "RESTORED" => {
+                return Ok(BackupSize {
+                    total_bytes: operation.total_size,
+                    written_bytes: operation.compressed_size,
+                });
             }
+            _ => return Err(client::classify_response(operation.error)),
         }
     }
 }
@@ -233,8 +256,9 @@ fn poll_interval(started: Instant) -> Duration {
 
 impl BackupLocation {
     pub async fn find(server: Store, shard: &Shard) -> Result<Self, Error> {
-        let disks =
-            server.rows(&format!("SELECT name FROM system.disks WHERE name = '{BACKUP_DISK}'")).await?;
+        let disks = server
+            .select::<String>(&format!("SELECT name FROM system.disks WHERE name = '{BACKUP_DISK}'"))
+            .await?;
         Ok(Self { server, shard_number: shard.number, is_disk: !disks.is_empty() })
     }
 
@@ -258,7 +282,7 @@ impl BackupLocation {
         let tables: Vec<_> = stage.tables().chain(state).map(|table| format!("TABLE {table}")).collect();
         let base = base.map(|base| format!("base_backup = {}", self.path(base, stage)));
         let statement = format!("BACKUP {} TO {}", tables.join(", "), self.path(name, stage));
-        self.server.run_async(&statement, base.as_slice()).await
+        run_async(&self.server, &statement, base.as_slice()).await
     }
 
     /// Restores the node's state into a temporary table.
@@ -267,13 +291,13 @@ impl BackupLocation {
         let source = self.path(name, Stage::Names);
         let statement =
             format!("RESTORE TABLE {BACKUP_DATABASE}.{STATE_TABLE} AS {} FROM {source}", table.name);
-        match self.server.run_async(&statement, &["allow_different_table_def = 1".to_owned()]).await {
+        match run_async(&self.server, &statement, &["allow_different_table_def = 1".to_owned()]).await {
             Ok(_) => Ok(table),
             Err(error) => table.remove().await.and(Err(error)),
         }
     }
 
-    /// Restores the tables of these stages. Their rows do not expire until [`Store::resume_expiry`].
+    /// Restores the tables of these stages. Their rows do not expire until [`resume_expiry`].
     pub async fn restore(&self, name: &str, stages: &[Stage]) -> Result<(), Error> {
         for database in ddl::databases() {
             self.server.execute(&format!("CREATE DATABASE IF NOT EXISTS {database}"), &[]).await?;
@@ -283,12 +307,11 @@ impl BackupLocation {
                 let source = self.path(name, *stage);
                 let statement = format!("RESTORE ALL EXCEPT DATABASES {BACKUP_DATABASE} FROM {source}");
                 let structure = format!("structure_only = {}", u8::from(is_structure));
-                self.server
-                    .run_async(&statement, &[structure, "allow_different_table_def = 1".to_owned()])
+                run_async(&self.server, &statement, &[structure, "allow_different_table_def = 1".to_owned()])
                     .await?;
             }
             if is_structure {
-                self.server.switch_expiry("STOP").await?;
+                switch_expiry(&self.server, "STOP").await?;
             }
         }
         Ok(())
@@ -303,7 +326,7 @@ impl StateTable {
             "SELECT name FROM system.tables WHERE database = '{BACKUP_DATABASE}' AND \
              metadata_modification_time < now() - INTERVAL 1 DAY"
         );
-        for name in server.rows(&abandoned).await?.concat() {
+        for name in server.select::<String>(&abandoned).await? {
             Self { server: server.clone(), name: format!("{BACKUP_DATABASE}.`{name}`") }.remove().await?;
         }
         let name = format!("{BACKUP_DATABASE}.`{}`", server.query_id());

@@ -1,17 +1,23 @@
-//! Requests, settings and error classification. No other file uses the `clickhouse` crate.
+//! Requests, settings and error classification. No other file of this crate uses `clickhouse`.
 
-use std::{fmt, time::Duration};
+use std::{fmt, task::Poll, time::Duration};
 
 use bytes::Bytes;
-use clickhouse::{Client as Http, Compression, error::Error as HttpError, insert_formatted::InsertFormatted};
-use futures::{Stream, TryStreamExt as _, stream};
+use clickhouse::{
+    Client as Http, Compression, error::Error as HttpError, insert_formatted::InsertFormatted, query::Query,
+};
+use futures::{
+    Stream, StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 use hyper_util::{
     client::legacy::{Client as Hyper, connect::HttpConnector},
     rt::TokioExecutor,
 };
+use metaflow_counting::store::Decode;
 use tokio::sync::watch;
 
-use super::{Credentials, Error, INTERNAL_RESPONSE_BYTES_MAX, Insert, Servers, fence};
+use super::{Credentials, Error, INTERNAL_RESPONSE_BYTES_MAX, Servers};
 
 /// Blocks are at most 100 MB, so a connection that accepts no data for this long is dead.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -72,6 +78,19 @@ const OVERFLOW_MODES: [&str; 11] = [
     "transfer_overflow_mode",
 ];
 
+/// For rows that a job has computed. No such insert is repeated, because a retry is a new generation.
+pub(super) const COMPUTED_INSERT_SETTINGS: [(&str, &str); 5] = [
+    ("min_free_disk_bytes_to_perform_insert", INSERT_FREE_BYTES_MIN),
+    ("async_insert", "0"),
+    ("insert_deduplicate", "0"),
+    ("min_insert_block_size_bytes", "67108864"),
+    // An error after the response has started would be mistaken for success.
+    ("wait_end_of_query", "1"),
+];
+
+/// The rows or the bytes of a result, as they arrive.
+pub(super) type Body<T> = BoxStream<'static, Result<T, Error>>;
+
 /// The client of one server.
 #[derive(Clone)]
 pub(super) struct Client {
@@ -130,11 +149,16 @@ impl Client {
         servers.reader.clone().unwrap_or_else(writer)
     }
 
-    pub(super) async fn insert(&self, insert: &Insert) -> Result<(), Error> {
-        let Insert { table: _, block, token, fence: _, pushes: _, query_id } = insert;
+    pub(super) async fn insert(
+        &self,
+        sql: String,
+        block: &Bytes,
+        token: &str,
+        query_id: &str,
+    ) -> Result<(), Error> {
         let mut request = self
             .http()
-            .insert_formatted_with(fence::insert_sql(insert))
+            .insert_formatted_with(sql)
             .with_setting("query_id", query_id)
             .with_setting("insert_deduplication_token", token)
             .with_setting("insert_deduplicate", "1")
@@ -164,14 +188,28 @@ impl Client {
         settings: &[(&'static str, String)],
         timeout: Duration,
     ) -> Result<Vec<u8>, Error> {
-        tokio::time::timeout(timeout, concat(fetch(&self.http(), sql, settings), INTERNAL_RESPONSE_BYTES_MAX))
+        tokio::time::timeout(timeout, concat(self.download(sql, settings), INTERNAL_RESPONSE_BYTES_MAX))
             .await
-            .unwrap_or_else(|_| Err(Error::Unknown(format!("timed out after {timeout:?}"))))
+            .unwrap_or_else(|_| Err(timed_out(timeout)))
     }
 
-    /// Runs a statement and returns its rows as strings.
-    pub(super) async fn rows(&self, sql: &str) -> Result<Vec<Vec<String>>, Error> {
-        parse_rows(self.execute_within(sql, &[], QUERY_TIMEOUT).await?)
+    /// Runs a statement and returns its rows.
+    pub(super) async fn select_within<T: Decode>(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        timeout: Duration,
+    ) -> Result<Vec<T>, Error> {
+        let rows = decode(request(&self.http(), sql, settings), INTERNAL_RESPONSE_BYTES_MAX);
+        tokio::time::timeout(timeout, rows.try_collect()).await.unwrap_or_else(|_| Err(timed_out(timeout)))
+    }
+
+    pub(super) async fn select<T: Decode>(&self, sql: &str) -> Result<Vec<T>, Error> {
+        self.select_within(sql, &[], QUERY_TIMEOUT).await
+    }
+
+    pub(super) async fn execute(&self, sql: &str) -> Result<(), Error> {
+        self.execute_within(sql, &[], QUERY_TIMEOUT).await.map(drop)
     }
 
     pub(super) fn query(
@@ -179,6 +217,20 @@ impl Client {
         sql: &str,
         settings: &[(&'static str, String)],
     ) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
+        fetch(self.request_as_reader(sql, settings))
+    }
+
+    /// Like [`Self::query`], for rows that take up to `bytes_max`.
+    pub(super) fn query_rows<T: Decode>(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        bytes_max: usize,
+    ) -> Body<T> {
+        decode(self.request_as_reader(sql, settings), bytes_max)
+    }
+
+    fn request_as_reader(&self, sql: &str, settings: &[(&'static str, String)]) -> Query {
         let mut all = vec![
             ("readonly", "2".to_owned()),
             // Do not leave the query running if the caller goes away.
@@ -186,7 +238,7 @@ impl Client {
         ];
         all.extend_from_slice(settings);
         let Credentials { user, password } = self.reader();
-        fetch(&self.http().with_user(user).with_password(password), sql, &all)
+        request(&self.http().with_user(user).with_password(password), sql, &all)
     }
 
     /// Like [`Self::query`], but as the user that writes, whose profile has no limits for queries.
@@ -195,7 +247,7 @@ impl Client {
         sql: &str,
         settings: &[(&'static str, String)],
     ) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
-        fetch(&self.http(), sql, settings)
+        fetch(request(&self.http(), sql, settings))
     }
 
     pub(super) fn upload(&self, sql: String, settings: &[(&'static str, &str)]) -> Upload {
@@ -206,19 +258,41 @@ impl Client {
     }
 }
 
-fn fetch(
-    http: &Http,
-    sql: &str,
-    settings: &[(&'static str, String)],
-) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
+fn request(http: &Http, sql: &str, settings: &[(&'static str, String)]) -> Query {
     let query =
         settings.iter().fold(http.query_raw(sql), |query, (name, value)| query.with_setting(*name, value));
-    let query = OVERFLOW_MODES.iter().fold(query, |query, name| query.with_setting(*name, "throw"));
+    OVERFLOW_MODES.iter().fold(query, |query, name| query.with_setting(*name, "throw"))
+}
+
+fn decode<T: Decode>(query: Query, bytes_max: usize) -> Body<T> {
+    let mut cursor = match query.fetch::<T>() {
+        Ok(cursor) => cursor,
+        Err(error) => return stream::iter([Err(classify(error))]).boxed(),
+    };
+    let rows = stream::poll_fn(move |context| {
+        if cursor.decoded_bytes() > bytes_max as u64 {
+            return Poll::Ready(Some(Err(Error::TooLarge(bytes_max))));
+        }
+        cursor.poll_next_unpin(context).map_err(classify)
+    });
+    rows.boxed()
+}
+
+fn fetch(query: Query) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
     let chunks = stream::try_unfold(query.fetch_bytes("TabSeparated"), |cursor| async {
         let mut cursor = cursor?;
         Ok(cursor.next().await?.map(|chunk| (chunk, Ok(cursor))))
     });
     chunks.map_err(classify)
+}
+
+pub(super) fn timed_out(timeout: Duration) -> Error {
+    Error::Unknown(format!("timed out after {timeout:?}"))
+}
+
+/// The row of a result that always has one.
+pub(super) fn only<T>(mut rows: Vec<T>) -> Result<T, Error> {
+    rows.pop().ok_or_else(|| Error::Unknown("a result has no row".to_owned()))
 }
 
 fn classify(error: HttpError) -> Error {

@@ -18,7 +18,8 @@ use bytes::Bytes;
 use metaflow_schema::ddl::DELETED_KEYS;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
-use super::{Error, Store, client, repair::RecordedDeletion, topology::State};
+use super::{Error, Store, checkpoints, client, repair::RecordedDeletion, topology::State};
+use crate::store::repair::deletions;
 
 /// Keeps a copy, which is read into memory, below 64 MiB.
 const KEYS_MAX: usize = 3_000_000;
@@ -104,10 +105,11 @@ impl DeletionJournal {
             return Ok(());
         }
         // This also records a rollback, which the checkpoints of repeated deletions could hide.
-        let state = self.store.read_state(&self.store.server().unwrap_or_default(), false).await?;
+        let state =
+            checkpoints::read_state(&self.store, &self.store.server().unwrap_or_default(), false).await?;
         let prefix = format!("{}.", state.history.tables_id);
         let path = |id: u64| self.directory.join(format!("{prefix}{id}"));
-        let stored = self.store.deletions().await?;
+        let stored = deletions::deletions(&self.store).await?;
         let directory = self.directory.clone();
         let names = spawn_blocking(move || prune(&directory)).await??;
         let copied: BTreeSet<u64> =
@@ -126,7 +128,7 @@ impl DeletionJournal {
 
     /// A copy is one line of JSON, followed by one key per line.
     async fn copy(&self, id: u64, path: PathBuf) -> anyhow::Result<()> {
-        let deletion = self.store.recorded_deletion(id).await?;
+        let deletion = deletions::recorded_deletion(&self.store, id).await?;
         if !deletion.has_keys {
             return Ok(());
         }
@@ -148,7 +150,7 @@ impl DeletionJournal {
         let mut upload = self.store.client().upload(sql, &[("async_insert", "0")]);
         upload.send(Bytes::copy_from_slice(keys.as_bytes())).await?;
         upload.finish().await?;
-        Ok(self.store.rerun_deletion(id, &deletion).await?)
+        Ok(deletions::rerun_deletion(&self.store, id, &deletion).await?)
     }
 }
 

@@ -18,10 +18,29 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
+use bytes::Bytes;
 use metaflow_schema::{Table, ddl::CLAIMS};
 
-use super::{Error, Insert, LOOKUP_IDS_MAX, Store, qualified, tuples};
+use super::{Error, Store, pushes::Pushes, qualified};
 use crate::runtime::rows::BatchId;
+
+/// Batch IDs per lookup query. At 30 bytes each, this stays far below ClickHouse's 256 KiB query size limit.
+const LOOKUP_IDS_MAX: usize = 4_000;
+
+/// One `INSERT`.
+#[derive(Debug, Clone)]
+pub struct Insert {
+    pub table: &'static Table,
+    /// One Native block from a single partition, which is stored atomically.
+    pub block: Bytes,
+    /// Deduplication token: inserts with the same token are stored once.
+    pub token: String,
+    pub fence: FenceCondition,
+    /// A fenced insert also fails if these rows are stored, or another insert has them.
+    pub pushes: Option<Pushes>,
+    /// Unique per attempt, and starts with this node's prefix; see [`Store::query_id`].
+    pub query_id: String,
+}
 
 /// The fencing condition that ClickHouse checks before it accepts a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,49 +69,66 @@ impl FencingToken {
     }
 }
 
-impl Store {
-    /// Writes claims for these batches. Inserts that are already running do not see them; see
-    /// [`StoreAccess::claim`](super::StoreAccess::claim).
-    pub async fn write_claims(
-        &self,
-        table: &Table,
-        partition: u32,
-        ids: &[BatchId],
-        token: FencingToken,
-    ) -> Result<(), Error> {
-        for ids in ids.chunks(LOOKUP_IDS_MAX) {
-            self.write(&claim_sql(table, partition, ids, token)).await?;
-        }
-        Ok(())
+/// Which of these batches have rows in this partition of the table. Only reliable while no insert of them
+/// is running.
+pub async fn stored_batches(
+    store: &Store,
+    table: &Table,
+    partition: u32,
+    ids: &[BatchId],
+) -> Result<HashSet<BatchId>, Error> {
+    let mut found = HashSet::new();
+    if !table.has_ledger() {
+        // Inserting the rows again is harmless.
+        return Ok(found);
     }
+    if store.topology().internal_replication {
+        // An earlier attempt may have gone to another replica.
+        store.execute(&format!("SYSTEM SYNC REPLICA {} LIGHTWEIGHT", qualified(table)), &[]).await?;
+    }
+    for ids in ids.chunks(LOOKUP_IDS_MAX) {
+        let stored: Vec<(u32, u64)> = store.select(&stored_batches_sql(table, partition, ids)).await?;
+        found.extend(stored.into_iter().map(|(agent_id, seq)| BatchId { agent_id, seq }));
+    }
+    Ok(found)
+}
 
-    /// The query IDs of all nodes' running inserts into a table.
-    pub async fn running_inserts(&self, table: &Table) -> Result<HashSet<String>, Error> {
-        let running = format!(
-            "SELECT query_id FROM system.processes WHERE query_kind = 'Insert' AND startsWith(query_id, \
-             'metaflow-') \
-             AND startsWith(query, 'INSERT INTO {}')",
-            qualified(table)
-        );
-        self.column(&running).await
+/// Writes claims for these batches. Inserts that are already running do not see them; see
+/// [`StoreAccess::claim`](super::StoreAccess::claim).
+pub async fn write_claims(
+    store: &Store,
+    table: &Table,
+    partition: u32,
+    ids: &[BatchId],
+    token: FencingToken,
+) -> Result<(), Error> {
+    for ids in ids.chunks(LOOKUP_IDS_MAX) {
+        store.write(&claim_sql(table, partition, ids, token)).await?;
     }
+    Ok(())
+}
 
-    /// Requests that any node's query be killed. It has ended once it is no longer listed as running.
-    pub async fn kill_async(&self, query_id: &str) -> Result<(), Error> {
-        let sql = format!("KILL QUERY WHERE query_id = '{query_id}' ASYNC");
-        self.execute(&sql, &[]).await
-    }
+/// The query IDs of all nodes' running inserts into a table.
+pub async fn running_inserts(store: &Store, table: &Table) -> Result<HashSet<String>, Error> {
+    let running = format!(
+        "SELECT query_id FROM system.processes WHERE query_kind = 'Insert' AND startsWith(query_id, \
+         'metaflow-') \
+         AND startsWith(query, 'INSERT INTO {}')",
+        qualified(table)
+    );
+    Ok(store.select::<String>(&running).await?.into_iter().collect())
+}
 
-    /// The highest token of any claim in this partition of the table.
-    pub async fn highest_token(&self, table: &Table, partition: u32) -> Result<FencingToken, Error> {
-        let sql = format!("SELECT max(token) FROM {CLAIMS} WHERE {}", partition_filter(table, partition));
-        let token = self.column(&sql).await?.iter().next().and_then(|text| text.parse().ok());
-        token.map(FencingToken).ok_or_else(|| Error::Unknown(format!("unexpected result from {CLAIMS}")))
-    }
+/// Requests that any node's query be killed. It has ended once it is no longer listed as running.
+pub async fn kill_async(store: &Store, query_id: &str) -> Result<(), Error> {
+    let sql = format!("KILL QUERY WHERE query_id = '{query_id}' ASYNC");
+    store.execute(&sql, &[]).await
+}
 
-    async fn column(&self, sql: &str) -> Result<HashSet<String>, Error> {
-        Ok(self.rows(sql).await?.into_iter().filter_map(|row| row.into_iter().next()).collect())
-    }
+/// The highest token of any claim in this partition of the table.
+pub async fn highest_token(store: &Store, table: &Table, partition: u32) -> Result<FencingToken, Error> {
+    let sql = format!("SELECT max(token) FROM {CLAIMS} WHERE {}", partition_filter(table, partition));
+    store.select_one(&sql).await.map(FencingToken)
 }
 
 /// The `INSERT` statement that precedes the data.
@@ -156,4 +192,49 @@ fn claim_sql(table: &Table, partition: u32, ids: &[BatchId], FencingToken(token)
 /// The SQL condition that selects the claims for one partition of a table.
 fn partition_filter(table: &Table, partition: u32) -> String {
     format!("`table` = '{}.{}' AND `partition` = {partition}", table.database, table.name)
+}
+
+fn stored_batches_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String {
+    let Table { database, name, .. } = table;
+    let mut sql = format!(
+        "SELECT DISTINCT agent_id, batch_seq FROM {database}.`{name}` WHERE (agent_id, batch_seq) IN ({})",
+        tuples(ids)
+    );
+    if let Some(seconds) = table.partition.seconds().map(u64::from) {
+        let from = u64::from(partition) * seconds;
+        // Writing to a `String` cannot fail.
+        let _infallible = write!(
+            sql,
+            " AND time >= toDateTime({from}, 'UTC') AND time < toDateTime64({}, 0, 'UTC')",
+            from + seconds
+        );
+    }
+    sql
+}
+
+/// Formats batch IDs as a list of SQL tuples.
+pub(super) fn tuples(ids: &[BatchId]) -> String {
+    let tuples: Vec<_> = ids.iter().map(|id| format!("({},{})", id.agent_id, id.seq)).collect();
+    tuples.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_schema::tables::{L7_FLOW_LOG, NETWORK_MAP_1M};
+
+    use super::*;
+
+    #[test]
+    fn batch_lookup_is_limited_to_one_partition() {
+        let ids = [BatchId { agent_id: 1, seq: 2 }, BatchId { agent_id: 3, seq: 4 }];
+        assert_eq!(
+            stored_batches_sql(&L7_FLOW_LOG, 2, &ids),
+            "SELECT DISTINCT agent_id, batch_seq FROM flow_log.`l7_flow_log` WHERE (agent_id, batch_seq) IN \
+             ((1,2),(3,4)) \
+             AND time >= toDateTime(7200, 'UTC') AND time < toDateTime64(10800, 0, 'UTC')"
+        );
+        assert!(
+            stored_batches_sql(&NETWORK_MAP_1M, 1, &ids).contains("time < toDateTime64(172800, 0, 'UTC')")
+        );
+    }
 }

@@ -6,12 +6,14 @@
 
 use std::{ops::Range, sync::atomic::Ordering};
 
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     Rows, TABLES, Table,
     ddl::{GAP_KEY, GAPS},
 };
+use serde::Deserialize;
 
-use super::{Error, Store, number, quoted, row, topology::Debt};
+use super::{Error, Store, quoted, topology::Debt};
 
 /// Gaps that a repair takes at a time.
 const GAPS_MAX: usize = 20_000;
@@ -44,6 +46,19 @@ pub(super) enum Part {
 pub(super) struct Gap {
     pub(super) debt: Debt,
     pub(super) extent: Extent,
+    writer: u64,
+    version: u64,
+}
+
+/// A row of [`GAPS`].
+#[derive(Row, Deserialize)]
+struct StoredGap {
+    server: String,
+    source: String,
+    source_id: String,
+    part: String,
+    start: u32,
+    end: u32,
     writer: u64,
     version: u64,
 }
@@ -99,54 +114,52 @@ pub(super) fn partition_around(table: &Table, second: u32) -> Range<u32> {
     start..start.saturating_add(length)
 }
 
-impl Store {
-    /// Records on this server that each of these debts includes each of these extents.
-    pub(super) async fn open_gaps(&self, debts: &[Debt], extents: &[Extent]) -> Result<(), Error> {
-        let (writer, version) =
-            (self.shared.incarnation, 2 * self.shared.gaps.fetch_add(1, Ordering::AcqRel));
-        let gaps = debts.iter().flat_map(|debt| {
-            extents.iter().map(move |it| Gap { debt: debt.clone(), extent: it.clone(), writer, version })
-        });
-        self.write_gaps(gaps.collect()).await
-    }
+/// Records on this server that each of these debts includes each of these extents.
+pub(super) async fn open_gaps(store: &Store, debts: &[Debt], extents: &[Extent]) -> Result<(), Error> {
+    let (writer, version) = (store.shared.incarnation, 2 * store.shared.gaps.fetch_add(1, Ordering::AcqRel));
+    let gaps = debts.iter().flat_map(|debt| {
+        extents.iter().map(move |it| Gap { debt: debt.clone(), extent: it.clone(), writer, version })
+    });
+    write_gaps(store, gaps.collect()).await
+}
 
-    /// Closes gaps that were read from this server, unless they have been renewed since.
-    pub(super) async fn close_gaps(&self, gaps: &[Gap]) -> Result<(), Error> {
-        self.write_gaps(gaps.iter().map(|gap| Gap { version: gap.version + 1, ..gap.clone() }).collect())
-            .await
-    }
+/// Like [`open_gaps`], but no later write renews them, so they keep the time at which they opened.
+pub(super) async fn open_lasting_gaps(store: &Store, debts: &[Debt], extent: &Extent) -> Result<(), Error> {
+    let writer = store.shared.incarnation.wrapping_add(store.shared.gaps.fetch_add(1, Ordering::AcqRel) + 1);
+    let gap = |debt: &Debt| Gap { debt: debt.clone(), extent: extent.clone(), writer, version: 0 };
+    write_gaps(store, debts.iter().map(gap).collect()).await
+}
 
-    async fn write_gaps(&self, gaps: Vec<Gap>) -> Result<(), Error> {
-        if gaps.is_empty() {
-            return Ok(());
-        }
-        let values =
-            gaps.into_iter().map(|Gap { debt, extent: Extent { part, seconds }, writer, version }| {
-                let texts = [debt.server, debt.source, debt.source_id, part.name()].map(|text| quoted(&text));
-                format!("({},{},{},{writer},{version})", texts.join(","), seconds.start, seconds.end)
-            });
-        let values = values.collect::<Vec<_>>().join(",");
-        self.write(&format!("INSERT INTO {GAPS} ({GAP_KEY}, version) VALUES {values}")).await
-    }
+/// Closes gaps that were read from this server, unless they have been renewed since.
+pub(super) async fn close_gaps(store: &Store, gaps: &[Gap]) -> Result<(), Error> {
+    write_gaps(store, gaps.iter().map(|gap| Gap { version: gap.version + 1, ..gap.clone() }).collect()).await
+}
 
-    /// The open gaps of `server` that this server holds, the latest rows first.
-    pub(super) async fn gaps_of(&self, server: &str) -> Result<Vec<Gap>, Error> {
-        let sql = format!(
-            "SELECT {GAP_KEY}, version FROM {GAPS} FINAL WHERE server = {} AND version % 2 = 0 \
-             ORDER BY start > 0, start DESC LIMIT {GAPS_MAX}",
-            quoted(server)
-        );
-        let is_notice = self.pinned.as_deref() == Some(server);
-        let parse = |cells| {
-            let [server, source, source_id, part, start, end, writer, version] = row(cells)?;
-            let unknown = || Error::Setup(format!("a gap in {part} needs a node of a later release"));
-            let extent = Extent {
-                part: Part::parse(&part).ok_or_else(unknown)?,
-                seconds: number(&start)?..number(&end)?,
-            };
-            let debt = Debt { server, source, source_id, is_notice };
-            Ok(Gap { debt, extent, writer: number(&writer)?, version: number(&version)? })
-        };
-        self.rows(&sql).await?.into_iter().map(parse).collect()
+async fn write_gaps(store: &Store, gaps: Vec<Gap>) -> Result<(), Error> {
+    if gaps.is_empty() {
+        return Ok(());
     }
+    let values = gaps.into_iter().map(|Gap { debt, extent: Extent { part, seconds }, writer, version }| {
+        let texts = [debt.server, debt.source, debt.source_id, part.name()].map(|text| quoted(&text));
+        format!("({},{},{},{writer},{version})", texts.join(","), seconds.start, seconds.end)
+    });
+    let values = values.collect::<Vec<_>>().join(",");
+    store.write(&format!("INSERT INTO {GAPS} ({GAP_KEY}, version) VALUES {values}")).await
+}
+
+/// The open gaps of `server` that this server holds, the latest rows first.
+pub(super) async fn gaps_of(store: &Store, server: &str) -> Result<Vec<Gap>, Error> {
+    let sql = format!(
+        "SELECT {GAP_KEY}, version FROM {GAPS} FINAL WHERE server = {} AND version % 2 = 0 \
+         ORDER BY start > 0, start DESC LIMIT {GAPS_MAX}",
+        quoted(server)
+    );
+    let is_notice = store.pinned.as_deref() == Some(server);
+    let parse = |StoredGap { server, source, source_id, part, start, end, writer, version }| {
+        let unknown = || Error::Setup(format!("a gap in {part} needs a node of a later release"));
+        let extent = Extent { part: Part::parse(&part).ok_or_else(unknown)?, seconds: start..end };
+        let debt = Debt { server, source, source_id, is_notice };
+        Ok(Gap { debt, extent, writer, version })
+    };
+    store.select::<StoredGap>(&sql).await?.into_iter().map(parse).collect()
 }

@@ -11,17 +11,17 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     Error, Extent, Store,
-    gaps::Part,
-    probes::{PROBE_TIMEOUT, cause},
+    gaps::{self, Part},
+    probes::{self, cause},
     regions::{SHARDS_MAX, Shard},
-    topology::{Debt, Member, Origin, Role, SETTLE_TIME, Server, State, Topology, record},
+    remote::PROBE_TIMEOUT,
+    removals,
+    topology::{Debt, Member, Origin, REPLICAS_MAX, Role, SETTLE_TIME, Server, State, Topology, record},
 };
 
-/// Every insert is repeated for each, so more than this is a mistake.
-pub const REPLICAS_MAX: usize = 4;
 /// A configured URL may belong to a server that has left for good, and each attempt may take seconds.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Keeps the engine's connections to the other servers; see [`Store::keep_connections`].
+/// Keeps the engine's connections to the other servers; see [`keep_connections`].
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One node's part in the upkeep of its shard.
@@ -37,7 +37,7 @@ pub struct Upkeep {
 }
 
 impl Upkeep {
-    /// Makes `store` use all servers of `own`. `saved` is from [`Store::save_topology`] in an earlier run.
+    /// Makes `store` use all servers of `own`. `saved` is from [`save_topology`] in an earlier run.
     pub fn new(store: &Store, own: Shard, saved: Option<&str>) -> Result<Self, serde_json::Error> {
         let mut topology = saved.map(serde_json::from_str::<Topology>).transpose()?.unwrap_or_default();
         let servers = store.shared.client.servers();
@@ -78,15 +78,15 @@ impl Upkeep {
     pub async fn run(&mut self) -> Result<(), Error> {
         let resolved = self.resolve().await;
         // Before any write: a migration would give the dictionary this node's password, which may be old.
-        self.store.ensure_admitted()?;
+        removals::ensure_admitted(&self.store)?;
         let topology = self.store.topology();
-        let prepared = join_all(topology.own_servers().map(|(url, _)| self.store.prepare(url))).await;
-        let recorded = self.store.record_members().await;
+        let prepared = join_all(topology.own_servers().map(|(url, _)| prepare(&self.store, url))).await;
+        let recorded = record_members(&self.store).await;
         // A server that has never responded may be the one with the data.
         let may_found = self.unresolved.is_empty() || !self.store.topology().origin.is_empty();
-        let founded = if may_found { self.store.found_shard().await } else { Ok(()) };
+        let founded = if may_found { found_shard(&self.store).await } else { Ok(()) };
         self.advance_roles();
-        let noticed = self.store.write_notices().await;
+        let noticed = write_notices(&self.store).await;
         [resolved, recorded, founded, noticed].into_iter().chain(prepared).collect()
     }
 
@@ -96,7 +96,7 @@ impl Upkeep {
             return Ok(());
         }
         let store = &self.store;
-        let responses = join_all(self.unresolved.keys().map(|url| store.identify(url))).await;
+        let responses = join_all(self.unresolved.keys().map(|url| identify(store, url))).await;
         self.next_attempt = Instant::now() + RESOLVE_INTERVAL;
         for (endpoint, response) in self.unresolved.clone().into_keys().zip(responses) {
             let Identity { url, is_relayed, state } = match response {
@@ -113,7 +113,7 @@ impl Upkeep {
             });
             store.topology().check_own(&url, state.as_ref())?;
             if self.is_only_url && !store.topology().servers.contains_key(&url) {
-                store.probe_own_shard().await;
+                probes::probe_own_shard(store).await;
                 store.update(Topology::remove_lone_server);
             }
             store.update(|topology| {
@@ -126,7 +126,7 @@ impl Upkeep {
                     .entry(url.clone())
                     .and_modify(|it| it.link.endpoint = Some(endpoint.clone()));
             });
-            store.probe(&url).await;
+            probes::probe(store, &url).await;
             self.unresolved.remove(&endpoint);
         }
         Ok(())
@@ -254,210 +254,191 @@ impl Topology {
     }
 }
 
-impl Store {
-    /// A client for each of the configured URLs.
-    pub fn configured_servers(&self) -> Vec<Self> {
-        match self.shared.process {
-            Some(_) => vec![self.clone()],
-            None => self.shared.client.servers().urls.iter().map(|url| self.at(url)).collect(),
+/// A client for each of the configured URLs.
+pub fn configured_servers(store: &Store) -> Vec<Store> {
+    match store.shared.process {
+        Some(_) => vec![store.clone()],
+        None => store.shared.client.servers().urls.iter().map(|url| store.at(url)).collect(),
+    }
+}
+
+/// What [`Upkeep::new`] needs after a restart, if a server is away by then.
+pub fn save_topology(store: &Store) -> Option<String> {
+    let topology = store.topology();
+    serde_json::to_string(&*topology).ok().filter(|_| topology.is_recorded())
+}
+
+/// Adds the servers that a node of another shard writes to, unless that shard can be reached already.
+pub fn discover(store: &Store, shard: &Shard, origin: &str, urls: &[String]) {
+    let topology = store.topology();
+    // Nodes of several regions may share one server.
+    if origin == topology.origin && !topology.internal_replication {
+        return;
+    }
+    let is_known = *shard == topology.own || topology.members_of(shard).any(|(_, it)| it.is_reachable());
+    let is_new = |url: &&String| !is_known && !topology.servers.contains_key(*url);
+    for url in urls.iter().filter(is_new).take(REPLICAS_MAX) {
+        if topology.shards().len() < SHARDS_MAX && topology.members_of(shard).count() < 2 * REPLICAS_MAX {
+            tracing::info!(url, %shard, "found a store server of another shard");
+            let member = Member { shard: shard.clone(), role: Role::Active, since: 0, version: 0 };
+            store.update(|topology| topology.merge(url, &member));
         }
     }
+}
 
-    /// What [`Upkeep::new`] needs after a restart, if a server is away by then.
-    pub fn save_topology(&self) -> Option<String> {
-        let topology = self.topology();
-        serde_json::to_string(&*topology).ok().filter(|_| topology.is_recorded())
-    }
-
-    /// Adds the servers that a node of another shard writes to, unless that shard can be reached already.
-    pub fn discover(&self, shard: &Shard, origin: &str, urls: &[String]) {
-        let topology = self.topology();
-        // Nodes of several regions may share one server.
-        if origin == topology.origin && !topology.internal_replication {
-            return;
+/// Adds a server to a shard, or keeps one that is draining or leaving. Returns the URL that identifies
+/// it.
+pub async fn add_server(store: &Store, endpoint: &str, shard: &Shard) -> Result<String, Error> {
+    let unreachable = |error| Error::Setup(format!("{endpoint} cannot be used: {}", cause(&error)));
+    let identity = identify(store, endpoint).await.map_err(unreachable)?;
+    let (topology, url) = (store.topology(), &identity.url);
+    let known = topology.servers.get(url).map(|server| &server.member);
+    let version = next_version(store, known);
+    let member = match known.filter(|member| member.role.is_serving()) {
+        Some(member) if member.shard == *shard => Member { role: Role::Active, version, ..member.clone() },
+        Some(Member { shard, .. }) => {
+            return Err(Error::Setup(format!("{url} belongs to shard {:?}", shard.to_string())));
         }
-        let is_known = *shard == topology.own || topology.members_of(shard).any(|(_, it)| it.is_reachable());
-        let is_new = |url: &&String| !is_known && !topology.servers.contains_key(*url);
-        for url in urls.iter().filter(is_new).take(REPLICAS_MAX) {
-            if topology.shards().len() < SHARDS_MAX && topology.members_of(shard).count() < 2 * REPLICAS_MAX {
-                tracing::info!(url, %shard, "found a store server of another shard");
-                let member = Member { shard: shard.clone(), role: Role::Active, since: 0, version: 0 };
-                self.update(|topology| topology.merge(url, &member));
-            }
+        None => {
+            topology.check_new(&identity, shard).map_err(Error::Setup)?;
+            let is_draining = topology.members_of(shard).any(|(_, it)| it.member.role == Role::Draining);
+            let role = if is_draining { Role::Draining } else { Role::Active };
+            Member { shard: shard.clone(), role, since: version, version }
         }
-    }
+    };
+    change_member(store, url, member).await.map(|()| url.clone())
+}
 
-    /// Adds a server to a shard, or keeps one that is draining or leaving. Returns the URL that identifies
-    /// it.
-    pub async fn add_server(&self, endpoint: &str, shard: &Shard) -> Result<String, Error> {
-        let unreachable = |error| Error::Setup(format!("{endpoint} cannot be used: {}", cause(&error)));
-        let identity = self.identify(endpoint).await.map_err(unreachable)?;
-        let (topology, url) = (self.topology(), &identity.url);
-        let known = topology.servers.get(url).map(|server| &server.member);
-        let version = self.next_version(known);
-        let member = match known.filter(|member| member.role.is_serving()) {
-            Some(member) if member.shard == *shard => {
-                Member { role: Role::Active, version, ..member.clone() }
-            }
-            Some(Member { shard, .. }) => {
-                return Err(Error::Setup(format!("{url} belongs to shard {:?}", shard.to_string())));
-            }
-            None => {
-                topology.check_new(&identity, shard).map_err(Error::Setup)?;
-                let is_draining = topology.members_of(shard).any(|(_, it)| it.member.role == Role::Draining);
-                let role = if is_draining { Role::Draining } else { Role::Active };
-                Member { shard: shard.clone(), role, since: version, version }
-            }
-        };
-        self.change_member(url, member).await.map(|()| url.clone())
-    }
+/// Changes the role of a member.
+pub async fn set_role(store: &Store, url: &str, role: Role) -> Result<(), Error> {
+    let topology = store.topology();
+    let known = topology.servers.get(url).map(|server| &server.member);
+    let known = known.ok_or_else(|| Error::Setup(format!("{url} is not a member of the store")))?;
+    let version = next_version(store, Some(known));
+    change_member(store, url, Member { role, version, ..known.clone() }).await
+}
 
-    /// Changes the role of a member.
-    pub async fn set_role(&self, url: &str, role: Role) -> Result<(), Error> {
-        let topology = self.topology();
-        let known = topology.servers.get(url).map(|server| &server.member);
-        let known = known.ok_or_else(|| Error::Setup(format!("{url} is not a member of the store")))?;
-        let version = self.next_version(Some(known));
-        self.change_member(url, Member { role, version, ..known.clone() }).await
-    }
+fn next_version(store: &Store, known: Option<&Member>) -> u64 {
+    let now_ms = store.clock().seconds().map_or(0, |seconds| u64::from(seconds) * 1_000);
+    // Above the versions that a leaving server gets by itself in the meantime.
+    now_ms.max(known.map_or(0, |member| member.version) + 10)
+}
 
-    fn next_version(&self, known: Option<&Member>) -> u64 {
-        let now_ms = self.clock().seconds().map_or(0, |seconds| u64::from(seconds) * 1_000);
-        // Above the versions that a leaving server gets by itself in the meantime.
-        now_ms.max(known.map_or(0, |member| member.version) + 10)
-    }
+async fn change_member(store: &Store, url: &str, member: Member) -> Result<(), Error> {
+    store.update(|topology| topology.merge(url, &member));
+    record_members(store).await
+}
 
-    async fn change_member(&self, url: &str, member: Member) -> Result<(), Error> {
-        self.update(|topology| topology.merge(url, &member));
-        self.record_members().await
-    }
+async fn identify(store: &Store, endpoint: &str) -> Result<Identity, Error> {
+    let client = store.shared.client.at(endpoint);
+    let sql = format!(
+        "SELECT macro, substitution FROM system.macros WHERE macro IN ('{URL_MACRO}', '{RELAY_MACRO}')"
+    );
+    let macros = timeout(PROBE_TIMEOUT, client.select::<(String, String)>(&sql)).await;
+    let macros = macros.map_err(|_| Error::Unknown("timed out".to_owned()))??;
+    let value = |name: &str| macros.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
+    let url = value(URL_MACRO).unwrap_or_else(|| endpoint.trim_end_matches('/').to_owned());
+    let state = match client.select(&format!("SELECT kind, key, value, version FROM {SERVER_STATE}")).await {
+        Ok(rows) => Some(State::parse(&url, rows)?),
+        Err(error) if error.is_missing_table() => None,
+        Err(error) => return Err(error),
+    };
+    Ok(Identity { url, is_relayed: value(RELAY_MACRO).is_some(), state })
+}
 
-    async fn identify(&self, endpoint: &str) -> Result<Identity, Error> {
-        let client = self.shared.client.at(endpoint);
-        let sql = format!(
-            "SELECT macro, substitution FROM system.macros WHERE macro IN ('{URL_MACRO}', '{RELAY_MACRO}')"
-        );
-        let macros = timeout(PROBE_TIMEOUT, client.rows(&sql)).await;
-        let macros = macros.map_err(|_| Error::Unknown("timed out".to_owned()))??;
-        let value =
-            |name: &str| macros.iter().find(|row| row.first().is_some_and(|it| it == name))?.get(1).cloned();
-        let url = value(URL_MACRO).unwrap_or_else(|| endpoint.trim_end_matches('/').to_owned());
-        let state = match client.rows(&format!("SELECT kind, key, value, version FROM {SERVER_STATE}")).await
-        {
-            Ok(rows) => Some(State::parse(&url, rows)?),
-            Err(error) if error.is_missing_table() => None,
-            Err(error) => return Err(error),
-        };
-        Ok(Identity { url, is_relayed: value(RELAY_MACRO).is_some(), state })
-    }
-
-    /// Gives a server this release's tables.
-    async fn prepare(&self, url: &String) -> Result<(), Error> {
-        let topology = self.topology();
-        let Some(server) = topology.servers.get(url).filter(|it| it.member.role.is_serving()) else {
-            return Ok(());
-        };
-        // While it has no tables, a node that still takes it for complete gets errors instead of no rows.
-        let has_history =
-            topology.own_servers().any(|(other, it)| other != url && it.origin(other).is_some());
-        let is_due = match server.link.empty_since {
-            Some(since) => {
-                !has_history
-                    || server.member.since > 0 && server.state.is_none()
-                    || since.elapsed() >= SETTLE_TIME
-            }
-            None => server.is_reachable() && !server.is_migrated(),
-        };
-        if is_due {
-            self.at(url).migrate().await?;
-            self.refresh(url).await?;
-            self.update(|topology| topology.note_migrated(url));
+/// Gives a server this release's tables.
+async fn prepare(store: &Store, url: &String) -> Result<(), Error> {
+    let topology = store.topology();
+    let Some(server) = topology.servers.get(url).filter(|it| it.member.role.is_serving()) else {
+        return Ok(());
+    };
+    // While it has no tables, a node that still takes it for complete gets errors instead of no rows.
+    let has_history = topology.own_servers().any(|(other, it)| other != url && it.origin(other).is_some());
+    let is_due = match server.link.empty_since {
+        Some(since) => {
+            !has_history
+                || server.member.since > 0 && server.state.is_none()
+                || since.elapsed() >= SETTLE_TIME
         }
-        Ok(())
+        None => server.is_reachable() && !server.is_migrated(),
+    };
+    if is_due {
+        store.at(url).migrate().await?;
+        probes::refresh(store, url).await?;
+        store.update(|topology| topology.note_migrated(url));
     }
+    Ok(())
+}
 
-    /// Writes the entries that the servers of this node's shard lack. Succeeds if one of them has all.
-    async fn record_members(&self) -> Result<(), Error> {
-        let topology = &self.topology();
-        if !topology.is_recorded() {
-            return Ok(());
-        }
-        let usable = topology.own_servers().filter(|(_, server)| server.is_reachable());
-        let writes =
-            usable.filter_map(|(url, it)| Some((url, it.state.as_ref()?))).map(|(url, state)| async move {
-                let is_newer = |(url, it): &(&String, &Server)| {
-                    state.members.get(*url).is_none_or(|known| known.version < it.member.version)
-                };
-                let rows = topology.servers.iter().filter(is_newer);
-                let rows: Vec<_> = rows
-                    .map(|(url, it)| record("member", url, &it.member, Some(it.member.version)))
-                    .collect();
-                if rows.is_empty() {
-                    return Ok(());
-                }
-                self.at(url).write_records(&rows).await?;
-                self.refresh(url).await
-            });
-        let results = join_all(writes).await;
-        let none = Err(Error::Unknown("no server of this node's shard responds".to_owned()));
-        results.into_iter().fold(none, |so_far, result| so_far.or(result))
+/// Writes the entries that the servers of this node's shard lack. Succeeds if one of them has all.
+async fn record_members(store: &Store) -> Result<(), Error> {
+    let topology = &store.topology();
+    if !topology.is_recorded() {
+        return Ok(());
     }
+    let usable = topology.own_servers().filter(|(_, server)| server.is_reachable());
+    let writes =
+        usable.filter_map(|(url, it)| Some((url, it.state.as_ref()?))).map(|(url, state)| async move {
+            let is_newer = |(url, it): &(&String, &Server)| {
+                state.members.get(*url).is_none_or(|known| known.version < it.member.version)
+            };
+            let rows = topology.servers.iter().filter(is_newer);
+            let rows: Vec<_> =
+                rows.map(|(url, it)| record("member", url, &it.member, Some(it.member.version))).collect();
+            if rows.is_empty() {
+                return Ok(());
+            }
+            store.at(url).write_records(&rows).await?;
+            probes::refresh(store, url).await
+        });
+    let results = join_all(writes).await;
+    let none = Err(Error::Unknown("no server of this node's shard responds".to_owned()));
+    results.into_iter().fold(none, |so_far, result| so_far.or(result))
+}
 
-    pub(super) async fn write_records(&self, rows: &[String]) -> Result<(), Error> {
-        self.write(&format!(
-            "INSERT INTO {SERVER_RECORDS} (kind, key, value, version) VALUES {}",
-            rows.join(",")
-        ))
+/// Gives one server an origin if none has any, so that the others are seeded from it.
+async fn found_shard(store: &Store) -> Result<(), Error> {
+    let topology = store.topology();
+    let Some((url, origin)) = topology.founder() else { return Ok(()) };
+    store.at(url).write_records(&[record("origin", "", &origin, None)]).await?;
+    probes::refresh(store, url).await
+}
+
+/// Records on each server that it is behind, so that this outlives the servers that hold its gaps.
+async fn write_notices(store: &Store) -> Result<(), Error> {
+    let topology = store.topology();
+    for (notice, since) in topology.missing_notices() {
+        let (url, extent) = (notice.server.clone(), Extent { part: Part::Notice, seconds: since..u32::MAX });
+        gaps::open_gaps(&store.at(&url), &[notice], &[extent]).await?;
+        probes::refresh(store, &url).await?;
+    }
+    Ok(())
+}
+
+/// The URLs of the members that this server's relay may connect to.
+pub async fn peers(store: &Store) -> Result<Vec<String>, Error> {
+    let sql = format!(
+        "SELECT key FROM {SERVER_RECORDS} FINAL WHERE kind = 'member' AND JSONExtractString(value, \
+         'role') != 'removed'"
+    );
+    match store.select(&sql).await {
+        Err(error) if error.is_missing_table() => Ok(Vec::new()),
+        urls => urls,
+    }
+}
+
+/// Keeps the engine's connections to these servers for a minute. ClickHouse pools the connections to a
+/// server only while a table refers to it. Otherwise, every statement would begin with TLS handshakes.
+pub async fn keep_connections(store: &Store, urls: &[String]) -> Result<(), Error> {
+    let servers =
+        metaflow_engine::regions::servers(urls.iter().map(|url| metaflow_engine::regions::host(url)));
+    let sql = format!(
+        "CREATE TEMPORARY TABLE IF NOT EXISTS connections (dummy UInt8) \
+         ENGINE = Remote({servers}, database = 'system', table = 'one')"
+    );
+    // A new list gets a new session, and the old one expires.
+    let session = crate::metadata::placement::string_hash(0, servers).to_string();
+    store
+        .execute(&sql, &[("session_id", session), ("session_timeout", SESSION_TIMEOUT.as_secs().to_string())])
         .await
-    }
-
-    /// Gives one server an origin if none has any, so that the others are seeded from it.
-    async fn found_shard(&self) -> Result<(), Error> {
-        let topology = self.topology();
-        let Some((url, origin)) = topology.founder() else { return Ok(()) };
-        self.at(url).write_records(&[record("origin", "", &origin, None)]).await?;
-        self.refresh(url).await
-    }
-
-    /// Records on each server that it is behind, so that this outlives the servers that hold its gaps.
-    async fn write_notices(&self) -> Result<(), Error> {
-        let topology = self.topology();
-        for (notice, since) in topology.missing_notices() {
-            let (url, extent) =
-                (notice.server.clone(), Extent { part: Part::Notice, seconds: since..u32::MAX });
-            self.at(&url).open_gaps(&[notice], &[extent]).await?;
-            self.refresh(&url).await?;
-        }
-        Ok(())
-    }
-
-    /// The URLs of the members that this server's relay may connect to.
-    pub async fn peers(&self) -> Result<Vec<String>, Error> {
-        let sql = format!(
-            "SELECT key FROM {SERVER_RECORDS} FINAL WHERE kind = 'member' AND JSONExtractString(value, \
-             'role') != 'removed'"
-        );
-        match self.rows(&sql).await {
-            Err(error) if error.is_missing_table() => Ok(Vec::new()),
-            rows => Ok(rows?.concat()),
-        }
-    }
-
-    /// Keeps the engine's connections to these servers for a minute. ClickHouse pools the connections to a
-    /// server only while a table refers to it. Otherwise, every statement would begin with TLS handshakes.
-    pub async fn keep_connections(&self, urls: &[String]) -> Result<(), Error> {
-        let servers =
-            metaflow_engine::regions::servers(urls.iter().map(|url| metaflow_engine::regions::host(url)));
-        let sql = format!(
-            "CREATE TEMPORARY TABLE IF NOT EXISTS connections (dummy UInt8) \
-             ENGINE = Remote({servers}, database = 'system', table = 'one')"
-        );
-        // A new list gets a new session, and the old one expires.
-        let session = crate::metadata::placement::string_hash(0, servers).to_string();
-        self.execute(
-            &sql,
-            &[("session_id", session), ("session_timeout", SESSION_TIMEOUT.as_secs().to_string())],
-        )
-        .await
-    }
 }

@@ -6,15 +6,17 @@
 
 use std::collections::HashMap;
 
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     TABLES, Table, ddl,
     tables::{Engine, Index, L7_FLOW_LOG, Projection, telemetry::PUSH_KEY},
 };
+use serde::Deserialize;
 
 use super::{
     Credentials, Error,
     client::{Client, QUERY_TIMEOUT},
-    quoted, row,
+    quoted,
 };
 
 /// A summary of a migration.
@@ -41,6 +43,23 @@ struct StoredTable {
     definition: String,
     /// The type of each column.
     columns: HashMap<String, String>,
+}
+
+/// A row of `system.tables`.
+#[derive(Row, Deserialize)]
+struct TableRow {
+    database: String,
+    name: String,
+    create_table_query: String,
+}
+
+/// A row of `system.columns`.
+#[derive(Row, Deserialize)]
+struct ColumnRow {
+    database: String,
+    table: String,
+    name: String,
+    kind: String,
 }
 
 /// `replicated` is as for [`ddl::statements`].
@@ -79,16 +98,14 @@ async fn stored_tables(client: &Client) -> Result<HashMap<[String; 2], StoredTab
     let filter = |name: &str| format!("WHERE database IN ({databases}) AND {name} IN ({names})");
     let mut tables = HashMap::<_, StoredTable>::new();
     let sql = format!("SELECT database, name, create_table_query FROM system.tables {}", filter("name"));
-    for cells in client.rows(&sql).await? {
-        let [database, name, definition] = row(cells)?;
-        tables.entry([database, name]).or_default().definition = definition;
+    for TableRow { database, name, create_table_query } in client.select::<TableRow>(&sql).await? {
+        tables.entry([database, name]).or_default().definition = create_table_query;
     }
     let sql = format!(
-        "SELECT database, table, name, replaceAll(type, '\\'', '\"') FROM system.columns {}",
+        "SELECT database, table, name, replaceAll(type, '\\'', '\"') AS kind FROM system.columns {}",
         filter("table")
     );
-    for cells in client.rows(&sql).await? {
-        let [database, table, name, kind] = row(cells)?;
+    for ColumnRow { database, table, name, kind } in client.select::<ColumnRow>(&sql).await? {
         tables.entry([database, table]).or_default().columns.insert(name, kind);
     }
     Ok(tables)
@@ -96,23 +113,23 @@ async fn stored_tables(client: &Client) -> Result<HashMap<[String; 2], StoredTab
 
 async fn create(client: &Client, statement: &str) -> Result<(), Error> {
     const REPLICA_ALREADY_EXISTS: u32 = 253;
-    let result = client.rows(statement).await.map(drop);
+    let result = client.execute(statement).await;
     let path = statement.split('\'').find(|literal| literal.starts_with(ddl::KEEPER_PATH));
     let (Err(Error::Transient { code: REPLICA_ALREADY_EXISTS, .. }), Some(path)) = (&result, path) else {
         return result;
     };
     // Keeper still lists the server that this empty one replaces. ClickHouse refuses to drop an active one.
-    let replica = quoted(&client.rows("SELECT getMacro('replica')").await?.concat().concat());
+    let replica = quoted(&client.select::<String>("SELECT getMacro('replica')").await?.concat());
     tracing::warn!(replica, path, "dropping the metadata of a replica that was emptied");
-    client.rows(&format!("SYSTEM DROP REPLICA {replica} FROM ZKPATH '{path}'")).await?;
-    client.rows(statement).await.map(drop)
+    client.execute(&format!("SYSTEM DROP REPLICA {replica} FROM ZKPATH '{path}'")).await?;
+    client.execute(statement).await
 }
 
 /// Refuses tables that were created for the other kind of replication, which would lose or repeat rows.
 async fn check_engines(client: &Client, is_replicated: bool) -> Result<(), Error> {
     let Table { database, name, .. } = L7_FLOW_LOG;
     let sql = format!("SELECT engine FROM system.tables WHERE database = '{database}' AND name = '{name}'");
-    let problem = match (client.rows(&sql).await?.concat().concat().as_str(), is_replicated) {
+    let problem = match (client.select::<String>(&sql).await?.concat().as_str(), is_replicated) {
         ("Distributed", _) => "for store.cluster, which no longer exists: rename the databases",
         ("MergeTree", true) => {
             "without replication: unset store.internal_replication, or rename the databases"
@@ -143,7 +160,7 @@ async fn migrate_columns(
                 if let Some(order) = ddl::extended_sort_key(table).filter(|_| column.name == PUSH_KEY) {
                     sql = format!("{sql}, MODIFY {order}");
                 }
-                client.rows(&sql).await?;
+                client.execute(&sql).await?;
                 tracing::info!(column = full_name, "added a column");
                 migration.added.push(full_name);
             }

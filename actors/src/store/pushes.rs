@@ -12,11 +12,14 @@ use std::{
     time::Duration,
 };
 
-use metaflow_query::rollup::within;
+use metaflow_counting::sql::within;
 use metaflow_schema::{ColumnData, Rows, Table, tables::telemetry::PUSH_KEY};
 use tokio::time::timeout;
 
-use super::{Error, Store, client, number, qualified, quoted, regions::MissingShards};
+use super::{
+    Error, Store, qualified, quoted,
+    regions::{self, MissingShards},
+};
 
 /// Rows that were pushed together have consecutive keys, so keys are looked up without these low bits.
 const POSITION_BITS: u32 = 16;
@@ -87,39 +90,38 @@ impl Pushes {
     }
 }
 
-impl Store {
-    /// At least those keys of `pushes` that this server has, or another shard of its region that responds.
-    pub async fn stored_pushes(&self, table: &Table, pushes: &Pushes) -> Result<HashSet<u64>, Error> {
-        let mut stored = HashSet::new();
-        for keys in pushes.keys.chunks(LOOKUP_KEYS_MAX) {
-            let sql = format!(
-                "SELECT DISTINCT {PUSH_KEY} {} AND {PUSH_KEY} != 0 AND bitShiftRight({PUSH_KEY}, \
-                 {POSITION_BITS}) IN ({})",
-                pushes.nearby_rows(table),
-                list(keys.iter().map(|key| key >> POSITION_BITS)),
-            );
-            let rows = match self.rows_of_region(&sql).await {
-                Some(rows) => rows,
-                None => self.rows(&sql).await?,
-            };
-            for cell in rows.concat() {
-                stored.insert(number(&cell)?);
-            }
-        }
-        Ok(stored)
+/// At least those keys of `pushes` that this server has, or another shard of its region that responds.
+pub(super) async fn stored_pushes(
+    store: &Store,
+    table: &Table,
+    pushes: &Pushes,
+) -> Result<HashSet<u64>, Error> {
+    let mut stored = HashSet::new();
+    for keys in pushes.keys.chunks(LOOKUP_KEYS_MAX) {
+        let sql = format!(
+            "SELECT DISTINCT {PUSH_KEY} {} AND {PUSH_KEY} != 0 AND bitShiftRight({PUSH_KEY}, \
+             {POSITION_BITS}) IN ({})",
+            pushes.nearby_rows(table),
+            list(keys.iter().map(|key| key >> POSITION_BITS)),
+        );
+        let rows = match rows_of_region(store, &sql).await {
+            Some(rows) => rows,
+            None => store.select(&sql).await?,
+        };
+        stored.extend(rows);
     }
+    Ok(stored)
+}
 
-    /// `None` if no other shard can be read. A shard that fails must not stop the writes to the others.
-    async fn rows_of_region(&self, sql: &str) -> Option<Vec<Vec<String>>> {
-        if self.topology().region_shards().len() == 1 {
-            return None;
-        }
-        let body = timeout(OTHER_SHARDS_TIMEOUT, self.query_region(sql, &MissingShards::default())).await;
-        let rows =
-            body.unwrap_or_else(|_| Err(Error::Unknown("timed out".to_owned()))).and_then(client::parse_rows);
-        rows.inspect_err(|error| tracing::warn!(%error, "failed to search other shards for retried rows"))
-            .ok()
+/// `None` if no other shard can be read. A shard that fails must not stop the writes to the others.
+async fn rows_of_region(store: &Store, sql: &str) -> Option<Vec<u64>> {
+    if store.topology().region_shards().len() == 1 {
+        return None;
     }
+    let body =
+        timeout(OTHER_SHARDS_TIMEOUT, regions::query_region(store, sql, &MissingShards::default())).await;
+    let rows = body.unwrap_or_else(|_| Err(Error::Unknown("timed out".to_owned())));
+    rows.inspect_err(|error| tracing::warn!(%error, "failed to search other shards for retried rows")).ok()
 }
 
 fn list(keys: impl Iterator<Item = u64>) -> String {

@@ -11,7 +11,7 @@ use std::{
 
 use metaflow_schema::ddl::ID_RANGES;
 
-use super::{Error, REPLICAS_MAX, Store, Topology, gaps::Part, number};
+use super::{Error, REPLICAS_MAX, Store, Topology, gaps::Part, mirror};
 use crate::metadata::dictionary::{ClaimStore, NodeId};
 
 /// Stands for the claims that an arbiter may have granted to others.
@@ -24,15 +24,13 @@ pub struct IdRanges {
     node: u16,
 }
 
-impl Store {
-    pub fn id_ranges(&self, node: NodeId) -> IdRanges {
-        IdRanges { store: self.clone(), node: node.get() }
-    }
+pub fn id_ranges(store: &Store, node: NodeId) -> IdRanges {
+    IdRanges { store: store.clone(), node: node.get() }
+}
 
-    /// The claims on node IDs themselves, which are the ranges of the unused node ID 0.
-    pub fn node_id_claims(&self) -> IdRanges {
-        IdRanges { store: self.clone(), node: 0 }
-    }
+/// The claims on node IDs themselves, which are the ranges of the unused node ID 0.
+pub fn node_id_claims(store: &Store) -> IdRanges {
+    IdRanges { store: store.clone(), node: 0 }
 }
 
 impl Topology {
@@ -60,7 +58,7 @@ impl ClaimStore for IdRanges {
         let sql = format!("SELECT number FROM {ID_RANGES} WHERE node = {node} ORDER BY number DESC LIMIT 1");
         let mut highest = None;
         for replica in self.store.replicas() {
-            highest = numbers(&replica, &sql).await?.into_iter().max().max(highest);
+            highest = replica.select::<u32>(&sql).await?.into_iter().max().max(highest);
         }
         Ok(highest)
     }
@@ -68,7 +66,7 @@ impl ClaimStore for IdRanges {
     async fn record(&self, ranges: Range<u32>, holder: u64) -> Result<(), Error> {
         let rows: Vec<_> = ranges.map(|number| format!("({},{number},{holder})", self.node)).collect();
         let sql = format!("INSERT INTO {ID_RANGES} (node, number, holder) VALUES {}", rows.join(","));
-        self.store.write_everywhere(Part::IdRanges, &sql).await
+        mirror::write_everywhere(&self.store, Part::IdRanges, &sql).await
     }
 
     async fn holders(&self, ranges: Range<u32>) -> Result<HashSet<u64>, Error> {
@@ -78,7 +76,7 @@ impl ClaimStore for IdRanges {
         );
         let mut by_server = HashMap::new();
         for replica in self.store.replicas() {
-            by_server.insert(replica.server(), HashSet::from_iter(numbers(&replica, &sql).await?));
+            by_server.insert(replica.server(), HashSet::from_iter(replica.select::<u64>(&sql).await?));
         }
         let mut holders: HashSet<u64> = by_server.values().flatten().copied().collect();
         let topology = self.store.topology();
@@ -88,8 +86,4 @@ impl ClaimStore for IdRanges {
         }
         Ok(holders)
     }
-}
-
-async fn numbers<T: std::str::FromStr>(server: &Store, sql: &str) -> Result<Vec<T>, Error> {
-    server.rows(sql).await?.concat().iter().map(|cell| number(cell)).collect()
 }

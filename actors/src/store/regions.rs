@@ -12,41 +12,38 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{
-    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
-    future::join_all,
-    stream::{self, BoxStream},
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use metaflow_counting::store::Decode;
+use metaflow_query::distributed_by_table;
+use metaflow_schema::{
+    TABLES, Table,
+    ddl::{self, RESOURCES, SHARED_NAMES},
+    tables::{
+        rollup::MANIFEST,
+        summaries::{DAYS, SUMMARIES},
+    },
 };
-use metaflow_query::{DISTRIBUTED_SETTINGS, distributed_by_table};
-use metaflow_schema::ddl::{self, RESOURCES, SHARED_NAMES};
-use metaflow_schema::tables::{
-    rollup::MANIFEST,
-    summaries::{DAYS, SUMMARIES},
-};
-use metaflow_schema::{TABLES, Table};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Error, INTERNAL_RESPONSE_BYTES_MAX, Store, client,
-    probes::{PROBE_TIMEOUT, PROBE_TIMEOUT_MAX},
+    Error, INTERNAL_RESPONSE_BYTES_MAX, Store,
+    client::Body,
+    probes,
+    remote::{self, PROBE_TIMEOUT, PROBE_TIMEOUT_MAX, distributed_settings},
     topology::Route,
 };
 
 pub use super::topology::{
     Checkpoint, Condition, Debt, LostRange, Member, Origin, RepairProgress, Role, ServerStatus, State,
-    Topology,
+    StateRow, Topology,
 };
 pub use metaflow_engine::regions::Shard;
 
 /// The rollups' manifest counts missing shards in one byte.
 pub const SHARDS_MAX: usize = 256;
 
-/// Connections fail once and quickly, because this module retries.
-const CONNECTION_SETTINGS: [(&str, &str); 3] = [
-    ("connections_with_failover_max_tries", "1"),
-    ("use_hedged_requests", "0"),
-    ("handshake_timeout_ms", "5000"),
-];
+/// Starts a statement with these settings on a server.
+type Fetch<T> = fn(&Store, &str, &[(&'static str, String)]) -> Body<T>;
 
 /// Collects the names of the shards that queries left out, or read incompletely. Clones share the set.
 #[derive(Debug, Clone, Default)]
@@ -70,7 +67,11 @@ impl MissingShards {
 impl Topology {
     /// A function that makes a statement read the servers of a route. This node's shard has a current copy of
     /// the resources of those in `copied`.
-    pub(super) fn rewriter(&self, route: &Route, copied: &[Shard]) -> impl Fn(&str) -> String + Sync + use<> {
+    pub(super) fn rewriter(
+        &self,
+        route: &Route,
+        copied: &[Shard],
+    ) -> impl Fn(&str) -> String + Send + Sync + use<> {
         let remote = |servers: &[String]| {
             (!servers.is_empty() && servers != route.coordinator.as_slice()).then(|| self.remote(servers))
         };
@@ -101,193 +102,197 @@ impl Topology {
     }
 }
 
-impl Store {
-    /// Whether queries read several shards, each with its own part of the IDs.
-    pub fn is_distributed(&self) -> bool {
-        self.topology().shards().len() > 1
-    }
+/// See [`Store::query_shards`].
+pub(super) fn query_shards<'a>(
+    store: &'a Store,
+    sql: &'a str,
+    settings: &'a [(&'static str, String)],
+    missing: &'a MissingShards,
+) -> impl Stream<Item = Result<Bytes, Error>> + Send + 'a {
+    let fetch: Fetch<Bytes> = |server, sql, settings| server.query_stream(sql, settings).boxed();
+    stream::once(start_query(store, sql, settings, Topology::shards, missing, fetch)).try_flatten()
+}
 
-    /// The servers that a query would read now.
-    pub(crate) fn read_servers(&self) -> Vec<String> {
-        let topology = self.topology();
-        topology.route(&topology.shards(), self.pinned.as_ref()).servers
-    }
+/// Like [`query_shards`], for any number of rows.
+pub(super) async fn rows_of_shards<T: Decode>(
+    store: &Store,
+    sql: &str,
+    settings: &[(&'static str, String)],
+    missing: &MissingShards,
+) -> Result<Body<T>, Error> {
+    let fetch: Fetch<T> = |server, sql, settings| server.query_rows(sql, settings, usize::MAX);
+    start_query(store, sql, settings, Topology::shards, missing, fetch).await
+}
 
-    /// Like [`Self::query_stream`], but over all reachable shards, and adds the others to `missing`. The
-    /// statement must come from `metaflow_query`, and must send no data before it has finished.
-    pub fn query_shards<'a>(
-        &'a self,
-        sql: &'a str,
-        settings: &'a [(&'static str, String)],
-        missing: &'a MissingShards,
-    ) -> impl Stream<Item = Result<Bytes, Error>> + Send + 'a {
-        stream::once(self.start_query(sql, settings, Topology::shards, missing)).try_flatten()
-    }
+/// Like [`query_shards`], for the shards of this region, and for a small result.
+pub(super) async fn query_region<T: Decode>(
+    store: &Store,
+    sql: &str,
+    missing: &MissingShards,
+) -> Result<Vec<T>, Error> {
+    let settings = [("wait_end_of_query", "1".to_owned())];
+    let fetch: Fetch<T> =
+        |server, sql, settings| server.query_rows(sql, settings, INTERNAL_RESPONSE_BYTES_MAX);
+    start_query(store, sql, &settings, Topology::region_shards, missing, fetch).await?.try_collect().await
+}
 
-    /// Like [`Self::query_shards`], for the shards of this region, and for a small result.
-    pub(super) async fn query_region(&self, sql: &str, missing: &MissingShards) -> Result<Vec<u8>, Error> {
-        let settings = [("wait_end_of_query", "1".to_owned())];
-        let body = self.start_query(sql, &settings, Topology::region_shards, missing).await?;
-        client::concat(body, INTERNAL_RESPONSE_BYTES_MAX).await
-    }
+/// A function that makes a subquery read all reachable shards. The others are added to `missing`. The
+/// statement needs [`distributed_settings`], and fails if one of its shards does not respond.
+pub(super) fn across_shards(
+    store: &Store,
+    missing: &MissingShards,
+) -> impl Fn(&str) -> String + Send + Sync + use<> {
+    across(store, &store.topology().shards(), missing)
+}
 
-    /// A function that makes a subquery read all reachable shards. The others are added to `missing`. The
-    /// statement needs [`distributed_settings`], and fails if one of its shards does not respond.
-    pub(super) fn across_shards(&self, missing: &MissingShards) -> impl Fn(&str) -> String + Sync + use<> {
-        self.across(&self.topology().shards(), missing)
-    }
+/// Like [`across_shards`], for the shards of this region.
+pub(super) fn across_own_region(store: &Store, sql: &str, missing: &MissingShards) -> String {
+    across(store, &store.topology().region_shards(), missing)(sql)
+}
 
-    /// Like [`Self::across_shards`], for the shards of this region.
-    pub(super) fn across_own_region(&self, sql: &str, missing: &MissingShards) -> String {
-        self.across(&self.topology().region_shards(), missing)(sql)
-    }
+/// Makes a query read every shard of this region, which together have its dictionary.
+pub fn across_whole_region(store: &Store, sql: &str) -> Result<String, Error> {
+    let missing = MissingShards::default();
+    let sql = across_own_region(store, sql, &missing);
+    missing.ensure_empty().map(|()| sql)
+}
 
-    /// Makes a query read every shard of this region, which together have its dictionary.
-    pub fn across_whole_region(&self, sql: &str) -> Result<String, Error> {
-        let missing = MissingShards::default();
-        let sql = self.across_own_region(sql, &missing);
-        missing.ensure_empty().map(|()| sql)
-    }
+/// For a statement that runs on this node's own shard.
+pub(super) fn across(
+    store: &Store,
+    shards: &[Shard],
+    missing: &MissingShards,
+) -> impl Fn(&str) -> String + Send + Sync + use<> {
+    let topology = store.topology();
+    let route = topology.route(shards, store.pinned.as_ref().or_else(|| topology.choose(&topology.own)));
+    missing.extend(route.missing.iter().cloned());
+    topology.rewriter(&route, &[])
+}
 
-    /// For a statement that runs on this node's own shard.
-    fn across(&self, shards: &[Shard], missing: &MissingShards) -> impl Fn(&str) -> String + Sync + use<> {
-        let topology = self.topology();
-        let route = topology.route(shards, self.pinned.as_ref().or_else(|| topology.choose(&topology.own)));
-        missing.extend(route.missing.iter().cloned());
-        topology.rewriter(&route, &[])
-    }
-
-    async fn start_query(
-        &self,
-        sql: &str,
-        settings: &[(&'static str, String)],
-        shards: fn(&Topology) -> Vec<Shard>,
-        missing: &MissingShards,
-    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        let mut updates = self.shared.topology.subscribe();
-        let mut outdated: Vec<Shard> = vec![];
-        self.wait_for_probes().await;
-        let (mut detours, mut has_retried) = (self.topology().servers.len(), false);
-        loop {
-            let plan = |topology: &Topology| {
-                let mut shards = shards(topology);
-                shards.retain(|shard| !outdated.contains(shard));
-                topology.route(&shards, self.pinned.as_ref())
-            };
-            let topology = self.topology();
-            let route = plan(&topology);
-            if let Some(url) = route.servers.iter().find(|url| topology.has_deleted_rows(url)) {
-                return Err(Error::Unfinished(format!(
-                    "{url} has returned with deleted rows, and no other server of its shard responds"
-                )));
-            }
-            let runner = route.coordinator.as_ref().map_or_else(|| self.clone(), |url| self.at(url));
-            if topology.servers.len() <= 1 {
-                missing.extend(route.missing);
-                return Ok(runner.query_stream(sql, settings).boxed());
-            }
-            let settings = [settings, &distributed_settings()].concat();
-            let rewrite = topology.rewriter(&route, &self.shared.resource_copies.current(Instant::now()));
-            let mut body = runner.query_stream(&rewrite(sql), &settings).boxed();
-            let involved = || route.servers.iter().chain(&route.coordinator);
-            let has_detour = |now: &Arc<Topology>| {
-                let other = plan(now);
-                let is_replaced =
-                    |url: &String| !other.servers.iter().chain(&other.coordinator).any(|it| it == url);
-                detours > 0 && involved().any(|url| !now.is_reachable(url) && is_replaced(url))
-            };
-            let first = tokio::select! {
-                first = body.try_next() => Some(first),
-                () = updates.wait_for(&has_detour).map(drop) => None,
-            };
-            match first {
-                Some(Ok(first)) => {
-                    missing
-                        .extend(route.missing.iter().cloned().chain(outdated.iter().map(Shard::to_string)));
-                    return Ok(stream::iter(first.map(Ok)).chain(body).boxed());
-                }
-                Some(Err(error)) => {
-                    self.probe_route(&route).await;
-                    if !has_detour(&self.topology()) {
-                        let more = self.outdated_shards(&route, &error).await;
-                        // The link may have recovered already.
-                        if more.is_empty() && (has_retried || !is_connection_failure(&error)) {
-                            return Err(error);
-                        }
-                        has_retried |= more.is_empty();
-                        outdated.extend(more);
-                        continue;
-                    }
-                }
-                None => {}
-            }
-            detours -= 1;
-        }
-    }
-
-    /// The other shards on a failed statement's route that no node of this release has migrated yet.
-    async fn outdated_shards(&self, route: &Route, error: &Error) -> Vec<Shard> {
-        // THERE_IS_NO_COLUMN, NOT_FOUND_COLUMN_IN_BLOCK, NO_SUCH_COLUMN_IN_TABLE, UNKNOWN_IDENTIFIER,
-        // UNKNOWN_TABLE, ALL_CONNECTION_TRIES_FAILED, NO_REMOTE_SHARD_AVAILABLE.
-        let (Error::Refused { code, .. } | Error::Transient { code, .. }) = error else { return vec![] };
-        if !matches!(code, 8 | 10 | 16 | 47 | 60 | 279 | 519) {
-            return vec![];
-        }
-        let topology = self.topology();
-        let databases = ddl::databases().join("', '");
-        let sql =
-            format!("SELECT database, table, name FROM system.columns WHERE database IN ('{databases}')");
-        let (topology, sql) = (&topology, &sql);
-        let checks = route.servers.iter().map(|url| async move {
-            let shard =
-                Some(&topology.servers.get(url)?.member.shard).filter(|shard| **shard != topology.own)?;
-            let rows = timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await.ok()?.ok()?;
-            let stored = BTreeSet::from_iter(rows.iter().map(|cells| cells.join(".")));
-            let is_current = |table: &&Table| {
-                let has = |name: &str| stored.contains(&[table.database, table.name, name].join("."));
-                table.columns().iter().all(|column| has(&column.name))
-            };
-            (!TABLES.iter().all(is_current)).then(|| shard.clone())
-        });
-        join_all(checks).await.into_iter().flatten().collect()
-    }
-
-    /// Finds out which of a failed statement's servers is at fault.
-    async fn probe_route(&self, route: &Route) {
-        let Some(coordinator) = &route.coordinator else { return };
-        self.probe(coordinator).await;
-        if self.topology().is_reachable(coordinator) && self.topology().own_urls().contains(coordinator) {
-            join_all(route.servers.iter().filter(|url| *url != coordinator).map(|url| self.probe(url))).await;
-        } else {
-            self.probe_other_shards().await;
-        }
-    }
-
-    /// After this process has been paused, a server that was complete may have been emptied since.
-    async fn wait_for_probes(&self) {
-        let (now, mut updates) = (Instant::now(), self.shared.topology.subscribe());
-        let is_current = |topology: &Arc<Topology>| {
-            let route = topology.route(&topology.shards(), self.pinned.as_ref());
-            route.servers.iter().filter_map(|url| topology.servers.get(url)).all(|server| {
-                let is_alone = topology.members_of(&server.member.shard).count() == 1;
-                is_alone || server.is_fresh(now) || !server.is_reachable()
-            })
+async fn start_query<T: Send + 'static>(
+    store: &Store,
+    sql: &str,
+    settings: &[(&'static str, String)],
+    shards: fn(&Topology) -> Vec<Shard>,
+    missing: &MissingShards,
+    fetch: Fetch<T>,
+) -> Result<Body<T>, Error> {
+    let mut updates = store.shared.topology.subscribe();
+    let mut outdated: Vec<Shard> = vec![];
+    wait_for_probes(store).await;
+    let (mut detours, mut has_retried) = (store.topology().servers.len(), false);
+    loop {
+        let plan = |topology: &Topology| {
+            let mut shards = shards(topology);
+            shards.retain(|shard| !outdated.contains(shard));
+            topology.route(&shards, store.pinned.as_ref())
         };
-        // The probes of other shards report nothing while the server in between fails.
-        timeout(PROBE_TIMEOUT_MAX, updates.wait_for(is_current).map(drop)).await.ok();
+        let topology = store.topology();
+        let route = plan(&topology);
+        if let Some(url) = route.servers.iter().find(|url| topology.has_deleted_rows(url)) {
+            return Err(Error::Unfinished(format!(
+                "{url} has returned with deleted rows, and no other server of its shard responds"
+            )));
+        }
+        let runner = route.coordinator.as_ref().map_or_else(|| store.clone(), |url| store.at(url));
+        if topology.servers.len() <= 1 {
+            missing.extend(route.missing);
+            return Ok(fetch(&runner, sql, settings));
+        }
+        let settings = [settings, &distributed_settings()].concat();
+        let rewrite = topology.rewriter(&route, &store.shared.resource_copies.current(Instant::now()));
+        let mut body = fetch(&runner, &rewrite(sql), &settings);
+        let involved = || route.servers.iter().chain(&route.coordinator);
+        let has_detour = |now: &Arc<Topology>| {
+            let other = plan(now);
+            let is_replaced =
+                |url: &String| !other.servers.iter().chain(&other.coordinator).any(|it| it == url);
+            detours > 0 && involved().any(|url| !now.is_reachable(url) && is_replaced(url))
+        };
+        let first = tokio::select! {
+            first = body.try_next() => Some(first),
+            () = updates.wait_for(&has_detour).map(drop) => None,
+        };
+        match first {
+            Some(Ok(first)) => {
+                missing.extend(route.missing.iter().cloned().chain(outdated.iter().map(Shard::to_string)));
+                return Ok(stream::iter(first.map(Ok)).chain(body).boxed());
+            }
+            Some(Err(error)) => {
+                probe_route(store, &route).await;
+                if !has_detour(&store.topology()) {
+                    let more = outdated_shards(store, &route, &error).await;
+                    // The link may have recovered already.
+                    if more.is_empty() && (has_retried || !is_connection_failure(&error)) {
+                        return Err(error);
+                    }
+                    has_retried |= more.is_empty();
+                    outdated.extend(more);
+                    continue;
+                }
+            }
+            None => {}
+        }
+        detours -= 1;
     }
 }
 
-pub(super) fn distributed_settings() -> Vec<(&'static str, String)> {
-    [owned(&DISTRIBUTED_SETTINGS), connection_settings()].concat()
+/// The other shards on a failed statement's route that no node of this release has migrated yet.
+async fn outdated_shards(store: &Store, route: &Route, error: &Error) -> Vec<Shard> {
+    // THERE_IS_NO_COLUMN, NOT_FOUND_COLUMN_IN_BLOCK, NO_SUCH_COLUMN_IN_TABLE, UNKNOWN_IDENTIFIER,
+    // UNKNOWN_TABLE, ALL_CONNECTION_TRIES_FAILED, NO_REMOTE_SHARD_AVAILABLE.
+    let (Error::Refused { code, .. } | Error::Transient { code, .. }) = error else { return vec![] };
+    if !matches!(code, 8 | 10 | 16 | 47 | 60 | 279 | 519) {
+        return vec![];
+    }
+    let topology = store.topology();
+    let databases = ddl::databases().join("', '");
+    let sql = format!(
+        "SELECT concat(database, '.', table, '.', name) FROM system.columns \
+         WHERE database IN ('{databases}')"
+    );
+    let (topology, sql) = (&topology, &sql);
+    let checks = route.servers.iter().map(|url| async move {
+        let shard = Some(&topology.servers.get(url)?.member.shard).filter(|shard| **shard != topology.own)?;
+        let rows = timeout(PROBE_TIMEOUT, remote::rows_on::<String>(store, url, sql)).await.ok()?.ok()?;
+        let stored = BTreeSet::from_iter(rows);
+        let is_current = |table: &&Table| {
+            let has = |name: &str| stored.contains(&[table.database, table.name, name].join("."));
+            table.columns().iter().all(|column| has(&column.name))
+        };
+        (!TABLES.iter().all(is_current)).then(|| shard.clone())
+    });
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
-pub(super) fn connection_settings() -> Vec<(&'static str, String)> {
-    owned(&CONNECTION_SETTINGS)
+/// Finds out which of a failed statement's servers is at fault.
+async fn probe_route(store: &Store, route: &Route) {
+    let Some(coordinator) = &route.coordinator else { return };
+    probes::probe(store, coordinator).await;
+    if store.topology().is_reachable(coordinator) && store.topology().own_urls().contains(coordinator) {
+        join_all(route.servers.iter().filter(|url| *url != coordinator).map(|url| probes::probe(store, url)))
+            .await;
+    } else {
+        probes::probe_other_shards(store).await;
+    }
 }
 
-pub(super) fn owned(settings: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
-    settings.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
+/// After this process has been paused, a server that was complete may have been emptied since. Its
+/// mirrors may also have recorded gaps for it.
+async fn wait_for_probes(store: &Store) {
+    let (now, mut updates) = (Instant::now(), store.shared.topology.subscribe());
+    let is_current = |topology: &Arc<Topology>| {
+        let route = topology.route(&topology.shards(), store.pinned.as_ref());
+        route.servers.iter().filter_map(|url| topology.servers.get(url)).all(|server| {
+            let is_alone = topology.members_of(&server.member.shard).count() == 1;
+            is_alone
+                || topology
+                    .members_of(&server.member.shard)
+                    .all(|(_, mirror)| mirror.is_fresh(now) || !mirror.is_reachable())
+        })
+    };
+    // The probes of other shards report nothing while the server in between fails.
+    timeout(PROBE_TIMEOUT_MAX, updates.wait_for(is_current).map(drop)).await.ok();
 }
 
 fn is_connection_failure(error: &Error) -> bool {

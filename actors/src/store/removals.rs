@@ -4,60 +4,45 @@
 //! But it needs the store to read or write, so it finds its removal there. This stops MetaFlow, not somebody
 //! who has taken the store's passwords from that machine.
 
-use std::collections::BTreeMap;
-
 use futures::future::join_all;
-use serde::{Deserialize, Serialize};
 
-use super::{Error, Store, topology::record};
+use super::{
+    Error, Store,
+    topology::{Removals, record},
+};
 
-/// An operator's last decision about a node. The greater of two is the later.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Removal {
-    pub version: u64,
-    /// False once the node has been readmitted.
-    pub is_removed: bool,
+/// The latest of these decisions and of those that the last probe of any server returned.
+pub fn removals(store: &Store, mut known: Removals) -> Removals {
+    let topology = store.topology();
+    for (node_id, removal) in topology.servers.values().flat_map(|it| &it.state).flat_map(|it| &it.removals) {
+        known.entry(*node_id).and_modify(|it| *it = (*removal).max(*it)).or_insert(*removal);
+    }
+    known
 }
 
-/// By node ID.
-pub type Removals = BTreeMap<u16, Removal>;
+/// Gives the reachable servers of this node's shard the decisions that they lack.
+pub async fn record_removals(store: &Store, removals: &Removals) -> Result<(), Error> {
+    let topology = store.topology();
+    let servers = topology.members_of(&topology.own).filter(|(_, it)| it.is_reachable());
+    let writes = servers.filter_map(|(url, server)| {
+        let recorded = &server.state.as_ref()?.removals;
+        let lacking = removals.iter().filter(|(node_id, it)| recorded.get(*node_id) < Some(*it));
+        let rows = Vec::from_iter(
+            lacking.map(|(node_id, it)| record("removal", &node_id.to_string(), it, Some(it.version))),
+        );
+        (!rows.is_empty()).then_some(async move { store.at(url).write_records(&rows).await })
+    });
+    join_all(Vec::from_iter(writes)).await.into_iter().collect()
+}
 
-impl Store {
-    /// The latest of these decisions and of those that the last probe of any server returned.
-    pub fn removals(&self, mut known: Removals) -> Removals {
-        let topology = self.topology();
-        for (node_id, removal) in
-            topology.servers.values().flat_map(|it| &it.state).flat_map(|it| &it.removals)
-        {
-            known.entry(*node_id).and_modify(|it| *it = (*removal).max(*it)).or_insert(*removal);
-        }
-        known
+/// Fails if a server has the removal of this node.
+pub fn ensure_admitted(store: &Store) -> Result<(), Error> {
+    let node_id = store.shared.node_id;
+    let removals = removals(store, Removals::new());
+    if removals.iter().any(|(id, it)| u32::from(*id) == node_id && it.is_removed) {
+        return Err(Error::Setup(removal_message(node_id)));
     }
-
-    /// Gives the reachable servers of this node's shard the decisions that they lack.
-    pub async fn record_removals(&self, removals: &Removals) -> Result<(), Error> {
-        let topology = self.topology();
-        let servers = topology.members_of(&topology.own).filter(|(_, it)| it.is_reachable());
-        let writes = servers.filter_map(|(url, server)| {
-            let recorded = &server.state.as_ref()?.removals;
-            let lacking = removals.iter().filter(|(node_id, it)| recorded.get(*node_id) < Some(*it));
-            let rows = Vec::from_iter(
-                lacking.map(|(node_id, it)| record("removal", &node_id.to_string(), it, Some(it.version))),
-            );
-            (!rows.is_empty()).then_some(async move { self.at(url).write_records(&rows).await })
-        });
-        join_all(Vec::from_iter(writes)).await.into_iter().collect()
-    }
-
-    /// Fails if a server has the removal of this node.
-    pub fn ensure_admitted(&self) -> Result<(), Error> {
-        let node_id = self.shared.node_id;
-        let removals = self.removals(Removals::new());
-        if removals.iter().any(|(id, it)| u32::from(*id) == node_id && it.is_removed) {
-            return Err(Error::Setup(removal_message(node_id)));
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Why a removed node stops.

@@ -4,8 +4,8 @@
 //! has ClickHouse copy them (`copy`). It is therefore safe beside writers and other repairs. Nodes report
 //! their progress on the server, and leave it to one another only to save work.
 
-mod copy;
-mod deletions;
+pub(super) mod copy;
+pub(super) mod deletions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,11 +25,11 @@ pub(super) use deletions::RecordedDeletion;
 
 use super::{
     Error, Extent, Store,
-    gaps::{Gap, Part, partition_around},
-    number,
-    probes::{PROBE_TIMEOUT_MAX, cause},
+    gaps::{self, Gap, Part, partition_around},
+    probes::{self, cause},
     regions::Shard,
-    row,
+    remote::PROBE_TIMEOUT_MAX,
+    space,
     topology::{Debt, Origin, RepairProgress, Role, SETTLE_TIME, Server, Topology, record},
 };
 
@@ -88,7 +88,7 @@ impl Repairs {
             }
             if !is_taken
                 && topology.can_repair(url)
-                && let Err(error) = store.repair(url, report).await
+                && let Err(error) = repair(store, url, report).await
             {
                 tracing::warn!(url, error = cause(&error), "failed to repair a store server, retrying");
                 sleep(RETRY_INTERVAL).await;
@@ -110,7 +110,7 @@ impl Repairs {
             };
             if topology.is_mirrored() && !self.checked.get(url).is_some_and(is_recent) {
                 self.checked.insert(url.clone(), (Instant::now(), state.uptime_seconds));
-                if let Err(error) = self.store.record_damage(url, state.damage).await {
+                if let Err(error) = record_damage(&self.store, url, state.damage).await {
                     tracing::warn!(url, %error, "failed to check a store server for damaged parts");
                 }
             }
@@ -128,7 +128,7 @@ impl Repairs {
         for (url, server) in complete.filter(|_| topology.is_mirrored() && !topology.internal_replication) {
             let now = server.state.as_ref().map_or(0, |state| state.now);
             let mut rows = BTreeMap::new();
-            for (_, partition) in store.at(url).partitions().await? {
+            for (_, partition) in space::partitions(&store.at(url)).await? {
                 let Extent { part, seconds } =
                     Extent::of_table(partition.table, partition_around(partition.table, partition.start));
                 if partition.table.has_ledger() && u64::from(seconds.end) + COMPARED_AFTER_SECONDS < now {
@@ -139,18 +139,18 @@ impl Repairs {
         }
         for (target, has) in &servers {
             for (source, rows) in servers.iter().filter(|(source, _)| source != target) {
-                store.exchange_deletions(target, source).await?;
+                deletions::exchange_deletions(store, target, source).await?;
                 let differing = rows.iter().filter(|(key, rows)| **rows > 0 && has.get(key) != Some(rows));
                 let differing =
                     differing.map(|(&(part, start, end), _)| Extent { part, seconds: start..end });
                 for extent in differing.chain([Part::Resources.into()]) {
                     // The difference may be rows that only the source has yet to delete.
                     if let Part::Rows(at) = extent.part
-                        && store.at(target).is_deleting(TABLES[at]).await?
+                        && deletions::is_deleting(&store.at(target), TABLES[at]).await?
                     {
                         continue;
                     }
-                    store.at(target).copy(source, &extent).await?;
+                    copy::copy(&store.at(target), source, &extent).await?;
                 }
             }
         }
@@ -207,238 +207,233 @@ impl Topology {
     }
 }
 
-impl Store {
-    /// Copies a shard's dictionary to its region's first shard, whose rollups go on using the IDs. Its ID
-    /// ranges keep a later node from assigning them again. Returns false if some may be missing, because no
-    /// complete server of the shard responds.
-    pub async fn hand_over_names(&self, shard: &Shard) -> Result<bool, Error> {
-        // A server that is only busy may have missed its last probe.
-        let known = self.topology();
-        let silent = known.members_of(shard).filter(|(_, server)| !server.is_reachable());
-        join_all(silent.map(|(url, _)| timeout(PROBE_TIMEOUT_MAX, self.refresh(url)))).await;
-        let (topology, first) = (self.topology(), Shard { number: 0, ..shard.clone() });
-        let Some(source) = topology.choose(shard).filter(|url| topology.is_reachable(url)) else {
-            return Ok(false);
-        };
-        for (url, server) in topology.members_of(&first) {
-            if !server.is_reachable() {
-                return Err(Error::Unfinished(format!("{url} is unreachable")));
-            }
-            for part in [Part::IdRanges, Part::Dictionary] {
-                self.at(url).copy(source, &part.into()).await?;
-            }
+/// Copies a shard's dictionary to its region's first shard, whose rollups go on using the IDs. Its ID
+/// ranges keep a later node from assigning them again. Returns false if some may be missing, because no
+/// complete server of the shard responds.
+pub async fn hand_over_names(store: &Store, shard: &Shard) -> Result<bool, Error> {
+    // A server that is only busy may have missed its last probe.
+    let known = store.topology();
+    let silent = known.members_of(shard).filter(|(_, server)| !server.is_reachable());
+    join_all(silent.map(|(url, _)| timeout(PROBE_TIMEOUT_MAX, probes::refresh(store, url)))).await;
+    let (topology, first) = (store.topology(), Shard { number: 0, ..shard.clone() });
+    let Some(source) = topology.choose(shard).filter(|url| topology.is_reachable(url)) else {
+        return Ok(false);
+    };
+    for (url, server) in topology.members_of(&first) {
+        if !server.is_reachable() {
+            return Err(Error::Unfinished(format!("{url} is unreachable")));
         }
-        Ok(topology.is_complete(source))
+        for part in [Part::IdRanges, Part::Dictionary] {
+            copy::copy(&store.at(url), source, &part.into()).await?;
+        }
     }
+    Ok(topology.is_complete(source))
+}
 
-    async fn repair<F: Future<Output = bool>>(
-        &self,
-        url: &String,
-        report: &impl Fn(LostRows) -> F,
-    ) -> Result<(), Error> {
-        let failure = || self.topology().servers.get(url).and_then(Server::repair_error);
-        let progress =
-            Mutex::new(RepairProgress { is_running: true, error: failure(), ..RepairProgress::default() });
-        let current = || progress.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let publish = async |progress: RepairProgress| {
-            let node = self.shared.node_id.to_string();
-            self.at(url).write_records(&[record("repair", &node, &progress, None)]).await?;
-            self.refresh(url).await
-        };
-        // Of the nodes that have started at the same time, the one with the lowest ID goes on.
-        let is_first = || {
-            let state = self.topology().servers.get(url).and_then(|server| server.state.clone());
-            state.is_none_or(|state| state.repairers().all(|node| node >= self.shared.node_id))
-        };
-        let reporting = async {
-            while is_first() {
-                sleep(REPORT_INTERVAL).await;
-                publish(current()).await?;
-            }
-            Ok(())
-        };
-        let result = match publish(current()).await {
-            Ok(()) => tokio::select! {
-                biased;
-                result = reporting => result,
-                result = Box::pin(self.close_all_gaps(url, &progress, report)) => result,
-            },
-            Err(error) => Err(error),
-        };
-        self.update(|topology| topology.note_repair(url, result.as_ref().err()));
-        let published = publish(RepairProgress { is_running: false, error: failure(), ..current() }).await;
-        self.probe_own_shard().await;
-        result.and(published)
-    }
-
-    async fn close_all_gaps<F: Future<Output = bool>>(
-        &self,
-        url: &String,
-        progress: &Mutex<RepairProgress>,
-        report: &impl Fn(LostRows) -> F,
-    ) -> Result<(), Error> {
-        let known = self.topology();
-        let sources = known.own_servers().filter(|(source, it)| *source != url && it.is_reachable());
-        let sources = Vec::from_iter(sources.map(|(source, _)| source));
-        for source in &sources {
-            self.exchange_deletions(url, source).await?;
-        }
-        self.seed(url).await?;
-        let (topology, target) = (self.topology(), self.at(url));
-        let (notices, mut gaps): (Vec<_>, Vec<_>) =
-            target.gaps_of(url).await?.into_iter().partition(|gap| gap.extent.part == Part::Notice);
-        for source in sources {
-            gaps.extend(self.at(source).gaps_of(url).await?);
-        }
-        // A source that has gone back to an older disk still has the rows of the gaps on that disk.
-        let (lost, gaps): (Vec<_>, Vec<_>) =
-            gaps.into_iter().partition(|gap| gap.debt.is_notice && topology.is_gone(&gap.debt));
-        let steps = steps(gaps.into_iter().filter(|gap| topology.is_reachable(&gap.debt.source)));
-        progress.lock().unwrap_or_else(PoisonError::into_inner).total = steps.len();
-        for Step { source, extent, gaps } in steps {
-            target.copy(&source, &extent).await?;
-            self.shared.checkpoints.note_write(extent.part);
-            let (own, theirs): (Vec<_>, Vec<_>) = gaps.into_iter().partition(|gap| gap.debt.is_notice);
-            target.close_gaps(&own).await?;
-            self.at(&source).close_gaps(&theirs).await?;
-            let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
-            (progress.done, progress.error) = (progress.done + 1, None);
-        }
-        self.record_repair(url).await?;
-        let (lost_notices, notices): (Vec<_>, Vec<_>) =
-            notices.into_iter().partition(|it| topology.is_gone(&it.debt));
-        self.give_up(url, &[lost, lost_notices].concat(), report).await?;
-        for notice in notices.into_iter().filter(|it| topology.is_reachable(&it.debt.source)) {
-            if self.at(&notice.debt.source).gaps_of(url).await?.is_empty() {
-                // Otherwise this node would write the notice again.
-                self.refresh(&notice.debt.source).await?;
-                target.close_gaps(&[notice]).await?;
-            }
+async fn repair<F: Future<Output = bool>>(
+    store: &Store,
+    url: &String,
+    report: &impl Fn(LostRows) -> F,
+) -> Result<(), Error> {
+    let failure = || store.topology().servers.get(url).and_then(Server::repair_error);
+    let progress =
+        Mutex::new(RepairProgress { is_running: true, error: failure(), ..RepairProgress::default() });
+    let current = || progress.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let publish = async |progress: RepairProgress| {
+        let node = store.shared.node_id.to_string();
+        store.at(url).write_records(&[record("repair", &node, &progress, None)]).await?;
+        probes::refresh(store, url).await
+    };
+    // Of the nodes that have started at the same time, the one with the lowest ID goes on.
+    let is_first = || {
+        let state = store.topology().servers.get(url).and_then(|server| server.state.clone());
+        state.is_none_or(|state| state.repairers().all(|node| node >= store.shared.node_id))
+    };
+    let reporting = async {
+        while is_first() {
+            sleep(REPORT_INTERVAL).await;
+            publish(current()).await?;
         }
         Ok(())
-    }
+    };
+    let result = match publish(current()).await {
+        Ok(()) => tokio::select! {
+            biased;
+            result = reporting => result,
+            result = Box::pin(close_all_gaps(store, url, &progress, report)) => result,
+        },
+        Err(error) => Err(error),
+    };
+    store.update(|topology| topology.note_repair(url, result.as_ref().err()));
+    let published = publish(RepairProgress { is_running: false, error: failure(), ..current() }).await;
+    probes::probe_own_shard(store).await;
+    result.and(published)
+}
 
-    /// Records on a server which others have no gaps for it now, for nodes that still know of earlier ones.
-    async fn record_repair(&self, url: &String) -> Result<(), Error> {
-        let topology = self.topology();
-        for (source, _) in topology.own_servers().filter(|(source, it)| *source != url && it.is_reachable()) {
-            self.refresh(source).await?;
-            let state = self.topology().servers.get(source).and_then(|server| server.state.clone());
-            if let Some(state) = state.filter(|state| state.gaps.iter().all(|it| it.debt.server != *url)) {
-                self.at(url).write_records(&[record("repaired", &state.id, &(), Some(state.now))]).await?;
-            }
+async fn close_all_gaps<F: Future<Output = bool>>(
+    store: &Store,
+    url: &String,
+    progress: &Mutex<RepairProgress>,
+    report: &impl Fn(LostRows) -> F,
+) -> Result<(), Error> {
+    let known = store.topology();
+    let sources = known.own_servers().filter(|(source, it)| *source != url && it.is_reachable());
+    let sources = Vec::from_iter(sources.map(|(source, _)| source));
+    for source in &sources {
+        deletions::exchange_deletions(store, url, source).await?;
+    }
+    seed(store, url).await?;
+    let (topology, target) = (store.topology(), store.at(url));
+    let (notices, mut gaps): (Vec<_>, Vec<_>) =
+        gaps::gaps_of(&target, url).await?.into_iter().partition(|gap| gap.extent.part == Part::Notice);
+    for source in sources {
+        gaps.extend(gaps::gaps_of(&store.at(source), url).await?);
+    }
+    // A source that has gone back to an older disk still has the rows of the gaps on that disk.
+    let (lost, gaps): (Vec<_>, Vec<_>) =
+        gaps.into_iter().partition(|gap| gap.debt.is_notice && topology.is_gone(&gap.debt));
+    let steps = steps(gaps.into_iter().filter(|gap| topology.is_reachable(&gap.debt.source)));
+    progress.lock().unwrap_or_else(PoisonError::into_inner).total = steps.len();
+    for Step { source, extent, gaps } in steps {
+        copy::copy(&target, &source, &extent).await?;
+        store.shared.checkpoints.note_write(extent.part);
+        let (own, theirs): (Vec<_>, Vec<_>) = gaps.into_iter().partition(|gap| gap.debt.is_notice);
+        gaps::close_gaps(&target, &own).await?;
+        gaps::close_gaps(&store.at(&source), &theirs).await?;
+        let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
+        (progress.done, progress.error) = (progress.done + 1, None);
+    }
+    record_repair(store, url).await?;
+    let (lost_notices, notices): (Vec<_>, Vec<_>) =
+        notices.into_iter().partition(|it| topology.is_gone(&it.debt));
+    give_up(store, url, &[lost, lost_notices].concat(), report).await?;
+    for notice in notices.into_iter().filter(|it| topology.is_reachable(&it.debt.source)) {
+        if gaps::gaps_of(&store.at(&notice.debt.source), url).await?.is_empty() {
+            // Otherwise this node would write the notice again.
+            probes::refresh(store, &notice.debt.source).await?;
+            gaps::close_gaps(&target, &[notice]).await?;
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    /// Closes the gaps whose source no longer has the rows. Another complete server has them too, if there is
-    /// one; otherwise they are lost.
-    async fn give_up<F: Future<Output = bool>>(
-        &self,
-        url: &str,
-        gaps: &[Gap],
-        report: &impl Fn(LostRows) -> F,
-    ) -> Result<(), Error> {
-        let (topology, target) = (self.topology(), self.at(url));
-        match topology.donor(url) {
-            _ if gaps.is_empty() => return Ok(()),
-            Some(donor) => self.open_all_gaps(donor).await?,
-            None => {
-                for debt in BTreeSet::from_iter(gaps.iter().map(|it| it.debt.clone())) {
-                    let starts = gaps.iter().filter(|it| it.debt == debt).map(|it| it.extent.seconds.start);
-                    let since = starts.min().unwrap_or(0);
-                    let Debt { server, source, source_id, .. } = debt;
-                    if !report(LostRows { source, source_id, server, since }).await {
-                        return Err(Error::Unfinished("a loss of rows has not been recorded yet".to_owned()));
-                    }
+/// Records on a server which others have no gaps for it now, for nodes that still know of earlier ones.
+async fn record_repair(store: &Store, url: &String) -> Result<(), Error> {
+    let topology = store.topology();
+    for (source, _) in topology.own_servers().filter(|(source, it)| *source != url && it.is_reachable()) {
+        probes::refresh(store, source).await?;
+        let state = store.topology().servers.get(source).and_then(|server| server.state.clone());
+        if let Some(state) = state.filter(|state| state.gaps.iter().all(|it| it.debt.server != *url)) {
+            store.at(url).write_records(&[record("repaired", &state.id, &(), Some(state.now))]).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Closes the gaps whose source no longer has the rows. Another complete server has them too, if there is
+/// one; otherwise they are lost.
+async fn give_up<F: Future<Output = bool>>(
+    store: &Store,
+    url: &str,
+    gaps: &[Gap],
+    report: &impl Fn(LostRows) -> F,
+) -> Result<(), Error> {
+    let (topology, target) = (store.topology(), store.at(url));
+    match topology.donor(url) {
+        _ if gaps.is_empty() => return Ok(()),
+        Some(donor) => open_all_gaps(store, donor).await?,
+        None => {
+            for debt in BTreeSet::from_iter(gaps.iter().map(|it| it.debt.clone())) {
+                let starts = gaps.iter().filter(|it| it.debt == debt).map(|it| it.extent.seconds.start);
+                let since = starts.min().unwrap_or(0);
+                let Debt { server, source, source_id, .. } = debt;
+                if !report(LostRows { source, source_id, server, since }).await {
+                    return Err(Error::Unfinished("a loss of rows has not been recorded yet".to_owned()));
                 }
             }
         }
-        target.close_gaps(gaps).await
     }
+    gaps::close_gaps(&target, gaps).await
+}
 
-    /// Gives a server without an origin gaps for everything that another one has, and then that one's origin.
-    async fn seed(&self, url: &String) -> Result<(), Error> {
-        let topology = self.topology();
-        let Some(server) = topology.servers.get(url).filter(|server| server.origin(url).is_none()) else {
-            return Ok(());
-        };
-        let incomplete = || Error::Unfinished("no other server is complete".to_owned());
-        let donor = topology.donor(url).ok_or_else(incomplete)?;
-        let origin = topology.origin_from(&donor.source, url).ok_or_else(incomplete)?;
-        let state = topology.servers.get(&donor.source).and_then(|it| it.state.clone()).unwrap_or_default();
-        if state.members.get(url).is_none_or(|member| member.since != server.member.since) {
-            return Err(Error::Unfinished(format!("{} does not list it yet", donor.source)));
-        }
-        // From then on, every write either reaches it or leaves a gap.
-        if state.has_data {
-            sleep(SETTLE_TIME).await;
-        }
-        // Those on an older disk would be reported as lost if their source has been emptied since.
-        let superseded = self.at(url).gaps_of(url).await?;
-        let superseded = Vec::from_iter(superseded.into_iter().filter(|gap| topology.is_gone(&gap.debt)));
-        self.open_all_gaps(donor).await?;
-        self.at(url).close_gaps(&superseded).await?;
-        self.refresh(url).await?;
-        if self.topology().servers.get(url).is_none_or(|now| now.id() != server.id()) {
-            return Err(Error::Unfinished("it was emptied again".to_owned()));
-        }
-        self.at(url).write_records(&[record("origin", "", &origin, None)]).await
+/// Gives a server without an origin gaps for everything that another one has, and then that one's origin.
+async fn seed(store: &Store, url: &String) -> Result<(), Error> {
+    let topology = store.topology();
+    let Some(server) = topology.servers.get(url).filter(|server| server.origin(url).is_none()) else {
+        return Ok(());
+    };
+    let incomplete = || Error::Unfinished("no other server is complete".to_owned());
+    let donor = topology.donor(url).ok_or_else(incomplete)?;
+    let origin = topology.origin_from(&donor.source, url).ok_or_else(incomplete)?;
+    let state = topology.servers.get(&donor.source).and_then(|it| it.state.clone()).unwrap_or_default();
+    if state.members.get(url).is_none_or(|member| member.since != server.member.since) {
+        return Err(Error::Unfinished(format!("{} does not list it yet", donor.source)));
     }
+    // From then on, every write either reaches it or leaves a gap.
+    if state.has_data {
+        sleep(SETTLE_TIME).await;
+    }
+    // Those on an older disk would be reported as lost if their source has been emptied since.
+    let superseded = gaps::gaps_of(&store.at(url), url).await?;
+    let superseded = Vec::from_iter(superseded.into_iter().filter(|gap| topology.is_gone(&gap.debt)));
+    open_all_gaps(store, donor).await?;
+    gaps::close_gaps(&store.at(url), &superseded).await?;
+    probes::refresh(store, url).await?;
+    if store.topology().servers.get(url).is_none_or(|now| now.id() != server.id()) {
+        return Err(Error::Unfinished("it was emptied again".to_owned()));
+    }
+    store.at(url).write_records(&[record("origin", "", &origin, None)]).await
+}
 
-    async fn open_all_gaps(&self, notice: Debt) -> Result<(), Error> {
-        let partitions =
-            self.at(&notice.source).partitions().await?.into_iter().filter(|(_, it)| it.rows > 0);
-        let rows = partitions
-            .filter_map(|(_, it)| extent_of(it.table, it.start))
-            .filter(|it| it.part != Part::Rollups);
-        let whole = [Part::Retention, Part::IdRanges, Part::Dictionary, Part::Resources].map(Extent::from);
-        // The server may have kept the manifest of rollups that it has lost.
-        let rollups = Extent { part: Part::Rollups, seconds: 0..u32::MAX };
-        let extents: Vec<_> = whole.into_iter().chain([rollups]).chain(rows).collect();
-        self.at(&notice.server).open_gaps(std::slice::from_ref(&notice), &extents).await
-    }
+async fn open_all_gaps(store: &Store, notice: Debt) -> Result<(), Error> {
+    let partitions =
+        space::partitions(&store.at(&notice.source)).await?.into_iter().filter(|(_, it)| it.rows > 0);
+    let rows =
+        partitions.filter_map(|(_, it)| extent_of(it.table, it.start)).filter(|it| it.part != Part::Rollups);
+    let whole = [Part::Retention, Part::IdRanges, Part::Dictionary, Part::Resources].map(Extent::from);
+    // The server may have kept the manifest of rollups that it has lost.
+    let rollups = Extent { part: Part::Rollups, seconds: 0..u32::MAX };
+    let extents: Vec<_> = whole.into_iter().chain([rollups]).chain(rows).collect();
+    gaps::open_gaps(&store.at(&notice.server), std::slice::from_ref(&notice), &extents).await
+}
 
-    async fn record_damage(&self, url: &String, known: u64) -> Result<(), Error> {
-        let sql = format!(
-            "SELECT concat(database, '.', table), toUInt32OrZero(ifNull(partition_id, '')), \
-             groupBitXor(cityHash64(table, name)) FROM system.detached_parts WHERE startsWith(name, \
-             'broken') AND database IN ('{}') GROUP BY 1, 2",
-            metaflow_schema::ddl::databases().join("', '")
-        );
-        let (mut hash, mut extents) = (0, Vec::new());
-        for cells in self.at(url).rows(&sql).await? {
-            let [name, start, part_hash] = row(cells)?;
-            hash ^= number::<u64>(&part_hash)?;
-            let tags = [
-                (RETENTION, Part::Retention),
-                (DROPPED, Part::Retention),
-                (ID_RANGES, Part::IdRanges),
-                (RESOURCES, Part::Resources),
-            ];
-            extents.extend(tags.into_iter().filter(|(table, _)| *table == name).map(|(_, part)| part.into()));
-            let table = TABLES.into_iter().find(|it| format!("{}.{}", it.database, it.name) == name);
-            extents.extend(table.zip(number(&start).ok()).and_then(|(table, start)| extent_of(table, start)));
-        }
-        let topology = self.topology();
-        let other = topology
-            .members_of(&topology.own)
-            .filter(|(other, it)| *other != url && it.origin(other).is_some());
-        let Some((donor, source)) =
-            other.min_by_key(|(other, _)| !topology.is_complete(other)).filter(|_| hash != known)
-        else {
-            return Ok(());
-        };
-        // The whole of the rollups is compared only by their manifest.
-        for extent in &mut extents {
-            if extent.part == Part::Rollups {
-                extent.seconds = 0..u32::MAX;
-            }
-        }
-        self.at(url).open_gaps(&[notice(url, donor, source)], &extents).await?;
-        self.at(url).write_records(&[record("damage", "", &hash, None)]).await?;
-        self.refresh(url).await
+async fn record_damage(store: &Store, url: &String, known: u64) -> Result<(), Error> {
+    let sql = format!(
+        "SELECT concat(database, '.', table), toUInt32OrZero(ifNull(partition_id, '')), \
+         groupBitXor(cityHash64(table, name)) FROM system.detached_parts WHERE startsWith(name, \
+         'broken') AND database IN ('{}') GROUP BY 1, 2",
+        metaflow_schema::ddl::databases().join("', '")
+    );
+    let (mut hash, mut extents) = (0, Vec::new());
+    for (name, start, part_hash) in store.at(url).select::<(String, u32, u64)>(&sql).await? {
+        hash ^= part_hash;
+        let tags = [
+            (RETENTION, Part::Retention),
+            (DROPPED, Part::Retention),
+            (ID_RANGES, Part::IdRanges),
+            (RESOURCES, Part::Resources),
+        ];
+        extents.extend(tags.into_iter().filter(|(table, _)| *table == name).map(|(_, part)| part.into()));
+        let table = TABLES.into_iter().find(|it| format!("{}.{}", it.database, it.name) == name);
+        extents.extend(table.and_then(|table| extent_of(table, start)));
     }
+    let topology = store.topology();
+    let other =
+        topology.members_of(&topology.own).filter(|(other, it)| *other != url && it.origin(other).is_some());
+    let Some((donor, source)) =
+        other.min_by_key(|(other, _)| !topology.is_complete(other)).filter(|_| hash != known)
+    else {
+        return Ok(());
+    };
+    // The whole of the rollups is compared only by their manifest.
+    for extent in &mut extents {
+        if extent.part == Part::Rollups {
+            extent.seconds = 0..u32::MAX;
+        }
+    }
+    gaps::open_gaps(&store.at(url), &[notice(url, donor, source)], &extents).await?;
+    store.at(url).write_records(&[record("damage", "", &hash, None)]).await?;
+    probes::refresh(store, url).await
 }
 
 fn notice(url: &str, source: &str, server: &Server) -> Debt {

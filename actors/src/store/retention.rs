@@ -6,14 +6,21 @@
 //! other shards of its region, so that their absence shortens nothing.
 
 use futures::future::join_all;
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     TABLES, Table,
     ddl::{self, RETENTION},
     retention::{DAYS_MAX, Retention, Signal},
 };
+use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::{Error, Store, gaps::Part, number, probes::PROBE_TIMEOUT, qualified, quoted, row};
+use super::{
+    Error, Store,
+    gaps::Part,
+    mirror, qualified, quoted,
+    remote::{self, PROBE_TIMEOUT},
+};
 
 /// A node's settings are forgotten when it has not recorded them for this long.
 pub const SETTING_DAYS: u32 = 7;
@@ -30,163 +37,175 @@ pub struct AppliedRetention {
     pub custom: Vec<&'static str>,
 }
 
-impl Store {
-    /// Records a node's settings, and changes the TTLs that differ from the longest settings of all nodes.
-    pub async fn apply_retention(&self, node_id: u16, own: Retention) -> Result<AppliedRetention, Error> {
-        let values =
-            Signal::ALL.map(|it| format!("({node_id}, '{}', {}, {NOW_MS})", it.name(), own.days(it)));
-        let values = [values.to_vec(), self.settings_of_siblings().await].concat();
-        self.record_settings(&format!("VALUES {}", values.join(", "))).await?;
-        let mut applied = AppliedRetention::default();
-        for replica in self.replicas() {
-            applied = replica.set_ttls(Some(own)).await?;
-        }
-        Ok(applied)
-    }
+/// A node's latest setting for a signal.
+#[derive(Row, Deserialize)]
+struct Setting {
+    node: u16,
+    signal: String,
+    latest_days: u32,
+    latest_version: u64,
+}
 
-    /// Lengthens the `unset` signals to the longest settings on record, so that a setting which has gone
-    /// missing deletes nothing.
-    pub async fn inherit_retention(&self, own: Retention, unset: &[Signal]) -> Result<Retention, Error> {
-        let mut retention = own;
-        for replica in self.replicas() {
-            for (signal, days, _) in replica.recorded_retention().await? {
-                if unset.contains(&signal) && days > retention.days(signal) {
-                    retention = retention.with(signal, days);
-                }
-            }
-        }
-        Ok(retention)
+/// Records a node's settings, and changes the TTLs that differ from the longest settings of all nodes.
+pub async fn apply_retention(store: &Store, node_id: u16, own: Retention) -> Result<AppliedRetention, Error> {
+    let values = Signal::ALL.map(|it| format!("({node_id}, '{}', {}, {NOW_MS})", it.name(), own.days(it)));
+    let values = [values.to_vec(), settings_of_siblings(store).await].concat();
+    record_settings(store, &format!("VALUES {}", values.join(", "))).await?;
+    let mut applied = AppliedRetention::default();
+    for replica in store.replicas() {
+        applied = set_ttls(&replica, Some(own)).await?;
     }
+    Ok(applied)
+}
 
-    /// The rows of [`RETENTION`] in the region's other shards that respond, as tuples. Each shard forgets
-    /// absent nodes by itself: after an outage, another one may have been up for much longer.
-    async fn settings_of_siblings(&self) -> Vec<String> {
-        let sql = &format!(
-            "SELECT node, signal, argMax(days, version), max(version) FROM {RETENTION} GROUP BY node, signal \
-             HAVING argMax(days, version) > 0"
-        );
-        let tuple = |cells| {
-            let [node, signal, days, version] = row(cells)?;
-            let (node, days, version): (u16, u32, u64) = (number(&node)?, number(&days)?, number(&version)?);
-            Ok(format!("({node}, {}, {days}, {version})", quoted(&signal)))
-        };
-        let read = async |url: &String| {
-            let rows = timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await;
-            let rows = rows.map_err(|_| Error::Unknown("timed out".to_owned()))??;
-            rows.into_iter().map(tuple).collect::<Result<Vec<_>, Error>>()
-        };
-        let (topology, mut tuples) = (self.topology(), vec![]);
-        let shards = topology.region_shards();
-        let urls: Vec<_> = shards.iter().skip(1).filter_map(|shard| topology.choose(shard)).collect();
-        for (url, result) in urls.iter().zip(join_all(urls.iter().map(|url| read(url))).await) {
-            match result {
-                Ok(more) => tuples.extend(more),
-                Err(error) => {
-                    tracing::warn!(url, %error, "failed to read another shard's retention settings")
-                }
-            }
-        }
-        tuples
-    }
-
-    /// Each signal's longest setting that this server has a record of, with its days and a node that has it.
-    pub async fn recorded_retention(&self) -> Result<Vec<(Signal, u32, u16)>, Error> {
-        let sql = format!("SELECT signal, max(days), argMax(node, days) FROM {RETENTION} FINAL GROUP BY 1");
-        let mut longest = vec![];
-        for cells in self.rows(&sql).await? {
-            let [name, days, node] = row(cells)?;
-            if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name) {
-                longest.push((signal, number::<u32>(&days)?.min(DAYS_MAX), number(&node)?));
-            }
-        }
-        Ok(longest)
-    }
-
-    /// Sets one server's TTLs to the longest settings that it has a record of.
-    pub(super) async fn apply_recorded_retention(&self) -> Result<(), Error> {
-        self.set_ttls(None).await.map(drop)
-    }
-
-    async fn set_ttls(&self, own: Option<Retention>) -> Result<AppliedRetention, Error> {
-        let (mut applied, mut retention) = (AppliedRetention::default(), own.unwrap_or_default());
-        for longest @ (signal, days, _) in self.recorded_retention().await? {
-            if days > own.map_or(0, |own| own.days(signal)) {
+/// Lengthens the `unset` signals to the longest settings on record, so that a setting which has gone
+/// missing deletes nothing.
+pub async fn inherit_retention(store: &Store, own: Retention, unset: &[Signal]) -> Result<Retention, Error> {
+    let mut retention = own;
+    for replica in store.replicas() {
+        for (signal, days, _) in recorded_retention(&replica).await? {
+            if unset.contains(&signal) && days > retention.days(signal) {
                 retention = retention.with(signal, days);
-                applied.overridden.push(longest);
             }
         }
-        let (definitions, mut failure) = (self.definitions().await?, None);
-        for table in TABLES {
-            let (Some(days), name) = (retention.table_days(table), qualified(table)) else { continue };
-            let Some((_, definition)) = definitions.iter().find(|(known, _)| *known == name) else {
-                continue;
-            };
-            match ttl_days(definition) {
-                None if definition.contains(" TTL ") => applied.custom.push(table.name),
-                Some(current) if current == days => {}
-                before => match self.set_ttl(&name, days).await {
-                    Ok(()) => tracing::info!(table = table.name, before, days, "changed the retention"),
-                    // One busy table must not leave the others to expire under a shorter setting.
-                    Err(error) => failure = failure.or(Some(error)),
-                },
-            }
-        }
-        failure.map_or(Ok(applied), Err)
     }
+    // Only a shorter setting for their rollups leaves the raw minutes with more.
+    let raw = retention.days(Signal::RawMinuteMetrics).min(retention.days(Signal::MinuteMetrics));
+    Ok(retention.with(Signal::RawMinuteMetrics, raw))
+}
 
-    /// Forgets the settings of nodes that have been gone for [`SETTING_DAYS`]. After an outage of the whole
-    /// cluster, that is true of all nodes, so the caller must give the others time to start.
-    pub async fn forget_absent_nodes(&self) -> Result<(), Error> {
-        self.record_settings(&format!(
+/// The rows of [`RETENTION`] in the region's other shards that respond, as tuples. Each shard forgets
+/// absent nodes by itself: after an outage, another one may have been up for much longer.
+async fn settings_of_siblings(store: &Store) -> Vec<String> {
+    let sql = &format!(
+        "SELECT node, signal, argMax(days, version) AS latest_days, max(version) AS latest_version \
+         FROM {RETENTION} GROUP BY node, signal HAVING latest_days > 0"
+    );
+    let tuple = |Setting { node, signal, latest_days, latest_version }| {
+        format!("({node}, {}, {latest_days}, {latest_version})", quoted(&signal))
+    };
+    let read = async |url: &String| {
+        let rows = timeout(PROBE_TIMEOUT, remote::rows_on::<Setting>(store, url, sql)).await;
+        let rows = rows.map_err(|_| Error::Unknown("timed out".to_owned()))??;
+        Ok::<_, Error>(Vec::from_iter(rows.into_iter().map(tuple)))
+    };
+    let (topology, mut tuples) = (store.topology(), vec![]);
+    let shards = topology.region_shards();
+    let urls: Vec<_> = shards.iter().skip(1).filter_map(|shard| topology.choose(shard)).collect();
+    for (url, result) in urls.iter().zip(join_all(urls.iter().map(|url| read(url))).await) {
+        match result {
+            Ok(more) => tuples.extend(more),
+            Err(error) => {
+                tracing::warn!(url, %error, "failed to read another shard's retention settings")
+            }
+        }
+    }
+    tuples
+}
+
+/// Each signal's longest setting that this server has a record of, with its days and a node that has it.
+pub async fn recorded_retention(store: &Store) -> Result<Vec<(Signal, u32, u16)>, Error> {
+    let mut settings = format!("SELECT node, signal, days FROM {RETENTION} FINAL");
+    for signal in Signal::ALL {
+        let Some(predecessor) = signal.predecessor() else { continue };
+        settings += &format!(
+            " UNION ALL SELECT node, '{0}', days FROM {RETENTION} FINAL WHERE signal = '{1}' AND \
+             node NOT IN (SELECT node FROM {RETENTION} WHERE signal = '{0}')",
+            signal.name(),
+            predecessor.name(),
+        );
+    }
+    let sql = format!("SELECT signal, max(days), argMax(node, days) FROM ({settings}) GROUP BY 1");
+    let mut longest = vec![];
+    for (name, days, node) in store.select::<(String, u32, u16)>(&sql).await? {
+        if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name) {
+            longest.push((signal, days.min(DAYS_MAX), node));
+        }
+    }
+    Ok(longest)
+}
+
+/// Sets one server's TTLs to the longest settings that it has a record of.
+pub(super) async fn apply_recorded_retention(store: &Store) -> Result<(), Error> {
+    set_ttls(store, None).await.map(drop)
+}
+
+async fn set_ttls(store: &Store, own: Option<Retention>) -> Result<AppliedRetention, Error> {
+    let (mut applied, mut retention) = (AppliedRetention::default(), own.unwrap_or_default());
+    for longest @ (signal, days, _) in recorded_retention(store).await? {
+        if days > own.map_or(0, |own| own.days(signal)) {
+            retention = retention.with(signal, days);
+            applied.overridden.push(longest);
+        }
+    }
+    let (definitions, mut failure) = (definitions(store).await?, None);
+    for table in TABLES {
+        let (Some(days), name) = (retention.table_days(table), qualified(table)) else { continue };
+        let Some((_, definition)) = definitions.iter().find(|(known, _)| *known == name) else {
+            continue;
+        };
+        match ttl_days(definition) {
+            None if definition.contains(" TTL ") => applied.custom.push(table.name),
+            Some(current) if current == days => {}
+            before => match set_ttl(store, &name, days).await {
+                Ok(()) => tracing::info!(table = table.name, before, days, "changed the retention"),
+                // One busy table must not leave the others to expire under a shorter setting.
+                Err(error) => failure = failure.or(Some(error)),
+            },
+        }
+    }
+    failure.map_or(Ok(applied), Err)
+}
+
+/// Forgets the settings of nodes that have been gone for [`SETTING_DAYS`]. After an outage of the whole
+/// cluster, that is true of all nodes, so the caller must give the others time to start.
+pub async fn forget_absent_nodes(store: &Store) -> Result<(), Error> {
+    record_settings(
+        store,
+        &format!(
             "SELECT node, signal, 0, version + 1 FROM {RETENTION} FINAL \
-             WHERE days > 0 AND version < {NOW_MS} - {SETTING_DAYS} * 86400000"
-        ))
-        .await
-    }
+         WHERE days > 0 AND version < {NOW_MS} - {SETTING_DAYS} * 86400000"
+        ),
+    )
+    .await
+}
 
-    /// For how many days rows may exist: the longest setting, or the age of the oldest partition. Rows
-    /// outlive their setting until ClickHouse has applied a shorter one, and under a custom TTL.
-    pub(super) async fn row_days_max(&self) -> Result<u32, Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
-        let sql = format!(
-            "SELECT max(days) FROM (SELECT toInt64(days) AS days FROM {RETENTION} FINAL UNION ALL \
-             SELECT intDiv(toInt64(toUnixTimestamp(now())) - toInt64OrZero(partition_id), 86400) \
-             FROM system.parts WHERE active AND rows > 0 AND {SYSTEM_NAME} IN ({}))",
-            names.join(", ")
-        );
-        let [days] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
-        Ok(u32::try_from(number::<i64>(&days)?).unwrap_or(0))
-    }
+/// For how many days rows may exist: the longest setting, or the age of the oldest partition. Rows
+/// outlive their setting until ClickHouse has applied a shorter one, and under a custom TTL.
+pub(super) async fn row_days_max(store: &Store) -> Result<u32, Error> {
+    let names: Vec<_> = expiring_tables().map(|(name, _)| quoted(&name)).collect();
+    let sql = format!(
+        "SELECT max(days) FROM (SELECT toInt64(days) AS days FROM {RETENTION} FINAL UNION ALL \
+         SELECT intDiv(toInt64(toUnixTimestamp(now())) - toInt64OrZero(partition_id), 86400) \
+         FROM system.parts WHERE active AND rows > 0 AND {SYSTEM_NAME} IN ({}))",
+        names.join(", ")
+    );
+    Ok(u32::try_from(store.select_one::<i64>(&sql).await?).unwrap_or(0))
+}
 
-    /// The tables whose rows expire, each with its [`qualified`] name.
-    pub(super) fn expiring_tables(&self) -> impl Iterator<Item = (String, &'static Table)> {
-        TABLES.into_iter().filter(|it| it.ttl_days.is_some()).map(|table| (qualified(table), table))
-    }
+/// The [`qualified`] name and the engine definition of each table whose rows expire.
+pub(super) async fn definitions(store: &Store) -> Result<Vec<(String, String)>, Error> {
+    let names: Vec<_> = expiring_tables().map(|(name, _)| quoted(&name)).collect();
+    let sql = format!(
+        "SELECT {SYSTEM_NAME} AS full_name, engine_full FROM system.tables WHERE full_name IN ({})",
+        names.join(", ")
+    );
+    store.select(&sql).await
+}
 
-    /// The [`qualified`] name and the engine definition of each table whose rows expire.
-    pub(super) async fn definitions(&self) -> Result<Vec<(String, String)>, Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
-        let sql = format!(
-            "SELECT {SYSTEM_NAME} AS full_name, engine_full FROM system.tables WHERE full_name IN ({})",
-            names.join(", ")
-        );
-        self.rows(&sql).await?.into_iter().map(|it| row(it).map(|[name, engine]| (name, engine))).collect()
-    }
+async fn record_settings(store: &Store, rows: &str) -> Result<(), Error> {
+    let sql = format!("INSERT INTO {RETENTION} (node, signal, days, version) {rows}");
+    mirror::write_everywhere(store, Part::Retention, &sql).await
+}
 
-    async fn record_settings(&self, rows: &str) -> Result<(), Error> {
-        let sql = format!("INSERT INTO {RETENTION} (node, signal, days, version) {rows}");
-        self.write_everywhere(Part::Retention, &sql).await
+async fn set_ttl(store: &Store, name: &str, days: u32) -> Result<(), Error> {
+    // Each part records when it expires. That must be recalculated, but without rewriting the part.
+    let settings = [("materialize_ttl_after_modify", "1".to_owned())];
+    for change in ["SETTING materialize_ttl_recalculate_only = 1".to_owned(), ddl::ttl(days)] {
+        let sql = format!("ALTER TABLE {name} MODIFY {change}");
+        store.execute(&sql, &settings).await?;
     }
-
-    async fn set_ttl(&self, name: &str, days: u32) -> Result<(), Error> {
-        // Each part records when it expires. That must be recalculated, but without rewriting the part.
-        let settings = [("materialize_ttl_after_modify", "1".to_owned())];
-        for change in ["SETTING materialize_ttl_recalculate_only = 1".to_owned(), ddl::ttl(days)] {
-            let sql = format!("ALTER TABLE {name} MODIFY {change}");
-            self.execute(&sql, &settings).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// [`qualified`] as an expression on `system.parts` or `system.tables`.
@@ -196,4 +215,9 @@ pub(super) const SYSTEM_NAME: &str = "concat(database, '.`', table, '`')";
 fn ttl_days(definition: &str) -> Option<u32> {
     let (days, rest) = definition.split_once(TTL_PREFIX)?.1.split_once(')')?;
     days.parse().ok().filter(|_| rest.starts_with(" SETTINGS "))
+}
+
+/// The tables whose rows expire, each with its [`qualified`] name.
+pub(super) fn expiring_tables() -> impl Iterator<Item = (String, &'static Table)> {
+    TABLES.into_iter().filter(|it| it.ttl_days.is_some()).map(|table| (qualified(table), table))
 }

@@ -8,18 +8,19 @@
 
 use std::collections::HashMap;
 
+use metaflow_counting::store::Row;
 use metaflow_schema::{
     Table,
     ddl::{DROPPED, dropped_key},
     retention::{KEPT_SECONDS, Retention},
 };
+use serde::Deserialize;
 
 use super::{
     Error, Store,
     gaps::{Part, partition_around},
-    number, qualified,
-    retention::SYSTEM_NAME,
-    row,
+    mirror, qualified,
+    retention::{SYSTEM_NAME, expiring_tables},
 };
 
 /// The reserve is at most this fraction of a disk. The WAL stops at half of that.
@@ -59,6 +60,25 @@ struct Usage {
     stored: u64,
 }
 
+/// A row of `system.disks`, with the server's time.
+#[derive(Row, Deserialize)]
+struct Disk {
+    name: String,
+    total_space: u64,
+    free_space: u64,
+    second: u32,
+}
+
+/// The parts of a partition on one disk.
+#[derive(Row, Deserialize)]
+struct Parts {
+    disk_name: String,
+    full_name: String,
+    start: u32,
+    active_rows: u64,
+    size: u64,
+}
+
 impl Allowances {
     /// Whether a disk is short of space, and the store's growth accounts for at least half of that.
     fn is_exceeded(&mut self, disk: (Option<String>, String), usage: Usage) -> bool {
@@ -77,105 +97,104 @@ impl Allowances {
     }
 }
 
-impl Store {
-    /// Finds out what it takes to have `keep_free` bytes free on every disk of one server of the shard. While
-    /// another one has room, a full server only falls behind, and nothing is dropped. `wal_bytes` is what the
-    /// node itself has on an embedded store's disk.
-    pub async fn shortage(
-        &self,
-        keep_free: u64,
-        wal_bytes: u64,
-        retention: Retention,
-        allowances: &mut Allowances,
-    ) -> Result<Shortage, Error> {
-        let mut shortages = Vec::new();
-        for replica in self.replicas() {
-            shortages.push(replica.own_shortage(keep_free, wal_bytes, retention, allowances).await?);
-        }
-        Ok(shortages.into_iter().min_by_key(|it| (it.missing_bytes, it.partitions.len())).unwrap_or_default())
+/// Finds out what it takes to have `keep_free` bytes free on every disk of one server of the shard. While
+/// another one has room, a full server only falls behind, and nothing is dropped. `wal_bytes` is what the
+/// node itself has on an embedded store's disk.
+pub async fn shortage(
+    store: &Store,
+    keep_free: u64,
+    wal_bytes: u64,
+    retention: Retention,
+    allowances: &mut Allowances,
+) -> Result<Shortage, Error> {
+    let mut shortages = Vec::new();
+    for replica in store.replicas() {
+        shortages.push(own_shortage(&replica, keep_free, wal_bytes, retention, allowances).await?);
     }
+    Ok(shortages.into_iter().min_by_key(|it| (it.missing_bytes, it.partitions.len())).unwrap_or_default())
+}
 
-    /// The most that [`Self::shortage`] keeps free on the largest disk of a server, in bytes.
-    pub async fn keep_free_max(&self) -> Result<u64, Error> {
-        let sql = format!("SELECT intDiv(max(total_space), {RESERVE_DIVISOR}) FROM system.disks");
-        let [bytes] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
-        number(&bytes)
-    }
+/// The most that [`shortage`] keeps free on the largest disk of a server, in bytes.
+pub async fn keep_free_max(store: &Store) -> Result<u64, Error> {
+    let sql = format!("SELECT intDiv(max(total_space), {RESERVE_DIVISOR}) FROM system.disks");
+    store.select_one(&sql).await
+}
 
-    async fn own_shortage(
-        &self,
-        keep_free: u64,
-        wal_bytes: u64,
-        retention: Retention,
-        allowances: &mut Allowances,
-    ) -> Result<Shortage, Error> {
-        // Listed before the space is measured: if another node drops one in between, it is chosen here too,
-        // instead of a further one.
-        let partitions = self.partitions().await?;
-        let disks = "SELECT name, total_space, free_space, toUnixTimestamp(now()) FROM system.disks";
-        let mut all = Shortage::default();
-        for disk in self.rows(disks).await? {
-            let [name, total, free, now] = row(disk)?;
-            let on_disk: Vec<_> =
-                partitions.iter().filter(|(disk, _)| *disk == name).map(|(_, it)| it.clone()).collect();
-            // Other users of the server may have disks of their own.
-            if on_disk.is_empty() {
-                continue;
-            }
-            let (total, free): (u64, u64) = (number(&total)?, number(&free)?);
-            let reserve = keep_free.min(total / RESERVE_DIVISOR);
-            let stored = on_disk.iter().map(|partition| partition.bytes).sum::<u64>() + wal_bytes;
-            let needed = reserve.saturating_sub(free);
-            if allowances.is_exceeded((self.server(), name), Usage { total, free, reserve, stored }) {
-                let Shortage { partitions, missing_bytes, .. } =
-                    choose(on_disk, needed, number(&now)?, retention);
-                all.partitions.extend(partitions);
-                all.missing_bytes += missing_bytes;
-            } else {
-                all.missing_bytes += needed;
-                all.is_foreign |= needed > 0;
-            }
+async fn own_shortage(
+    store: &Store,
+    keep_free: u64,
+    wal_bytes: u64,
+    retention: Retention,
+    allowances: &mut Allowances,
+) -> Result<Shortage, Error> {
+    // Listed before the space is measured: if another node drops one in between, it is chosen here too,
+    // instead of a further one.
+    let partitions = partitions(store).await?;
+    let disks = "SELECT name, total_space, free_space, toUInt32(now()) AS second FROM system.disks";
+    let mut all = Shortage::default();
+    for Disk { name, total_space: total, free_space: free, second: now } in
+        store.select::<Disk>(disks).await?
+    {
+        let on_disk: Vec<_> =
+            partitions.iter().filter(|(disk, _)| *disk == name).map(|(_, it)| it.clone()).collect();
+        // Other users of the server may have disks of their own.
+        if on_disk.is_empty() {
+            continue;
         }
-        Ok(all)
-    }
 
-    /// Deletes a partition from this shard, and records that its table is no longer complete there.
-    pub async fn drop_partition(&self, partition: &StoredPartition) -> Result<(), Error> {
-        let StoredPartition { table, start, .. } = *partition;
-        let until = partition_around(table, start).end;
-        let record = format!("INSERT INTO {DROPPED} VALUES ({}, {until})", dropped_key(table));
-        let is_recorded = self.write_everywhere(Part::Retention, &record).await.is_ok();
-        let sql = format!("ALTER TABLE {} DROP PARTITION ID '{start}'", qualified(table));
-        for replica in self.replicas() {
-            replica.execute(&sql, &[("max_partition_size_to_drop", "0".to_owned())]).await?;
+        let reserve = keep_free.min(total / RESERVE_DIVISOR);
+        let stored = on_disk.iter().map(|partition| partition.bytes).sum::<u64>() + wal_bytes;
+        let needed = reserve.saturating_sub(free);
+        if allowances.is_exceeded((store.server(), name), Usage { total, free, reserve, stored }) {
+            let Shortage { partitions, missing_bytes, .. } = choose(on_disk, needed, now, retention);
+            all.partitions.extend(partitions);
+            all.missing_bytes += missing_bytes;
+        } else {
+            all.missing_bytes += needed;
+            all.is_foreign |= needed > 0;
         }
-        // The disk may have had no room for the record.
-        if !is_recorded && let Err(error) = self.write_everywhere(Part::Retention, &record).await {
-            tracing::warn!(%error, table = table.name, start, "cannot record that a partition was dropped");
-        }
-        self.refresh_view().await;
-        Ok(())
     }
+    Ok(all)
+}
 
-    /// All partitions with their disks. One without rows has been dropped, but its files still exist.
-    pub(super) async fn partitions(&self) -> Result<Vec<(String, StoredPartition)>, Error> {
-        let tables: Vec<_> = self.expiring_tables().collect();
-        let names: Vec<_> = tables.iter().map(|(name, _)| super::quoted(name)).collect();
-        // The ID of a time partition is its first second.
-        let sql = format!(
-            "SELECT disk_name, {SYSTEM_NAME} AS full_name, partition_id, sumIf(rows, active), \
-             sum(bytes_on_disk) FROM system.parts WHERE full_name IN ({}) GROUP BY 1, 2, 3",
-            names.join(", ")
-        );
-        let mut partitions = Vec::new();
-        for found in self.rows(&sql).await? {
-            let [disk, name, start, rows, bytes] = row(found)?;
-            let Some(&(_, table)) = tables.iter().find(|(known, _)| *known == name) else { continue };
-            let (start, rows, bytes) = (number(&start)?, number(&rows)?, number(&bytes)?);
-            partitions.push((disk, StoredPartition { table, start, rows, bytes }));
-        }
-        Ok(partitions)
+/// Deletes a partition from this shard, and records that its table is no longer complete there.
+pub async fn drop_partition(store: &Store, partition: &StoredPartition) -> Result<(), Error> {
+    let StoredPartition { table, start, .. } = *partition;
+    let until = partition_around(table, start).end;
+    let record = format!("INSERT INTO {DROPPED} VALUES ({}, {until})", dropped_key(table));
+    let is_recorded = mirror::write_everywhere(store, Part::Retention, &record).await.is_ok();
+    let sql = format!("ALTER TABLE {} DROP PARTITION ID '{start}'", qualified(table));
+    for replica in store.replicas() {
+        replica.execute(&sql, &[("max_partition_size_to_drop", "0".to_owned())]).await?;
     }
+    // The disk may have had no room for the record.
+    if !is_recorded && let Err(error) = mirror::write_everywhere(store, Part::Retention, &record).await {
+        tracing::warn!(%error, table = table.name, start, "cannot record that a partition was dropped");
+    }
+    store.refresh_view().await;
+    Ok(())
+}
+
+/// All partitions with their disks. One without rows has been dropped, but its files still exist.
+pub(super) async fn partitions(store: &Store) -> Result<Vec<(String, StoredPartition)>, Error> {
+    let tables: Vec<_> = expiring_tables().collect();
+    let names: Vec<_> = tables.iter().map(|(name, _)| super::quoted(name)).collect();
+    // The ID of a time partition is its first second.
+    let sql = format!(
+        "SELECT disk_name, {SYSTEM_NAME} AS full_name, toUInt32OrZero(partition_id) AS start, \
+         sumIf(rows, active) AS active_rows, sum(bytes_on_disk) AS size FROM system.parts \
+         WHERE full_name IN ({}) GROUP BY 1, 2, 3",
+        names.join(", ")
+    );
+    let mut partitions = Vec::new();
+    for Parts { disk_name: disk, full_name: name, start, active_rows: rows, size: bytes } in
+        store.select::<Parts>(&sql).await?
+    {
+        let Some(&(_, table)) = tables.iter().find(|(known, _)| *known == name) else { continue };
+
+        partitions.push((disk, StoredPartition { table, start, rows, bytes }));
+    }
+    Ok(partitions)
 }
 
 fn choose(mut partitions: Vec<StoredPartition>, needed: u64, now: u32, retention: Retention) -> Shortage {

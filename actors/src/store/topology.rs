@@ -22,8 +22,10 @@ use tokio::time::Instant;
 pub(super) use history::{Census, DELETIONS_RUN, Partitions};
 pub use history::{Checkpoint, LostRange};
 pub(super) use state::record;
-pub use state::{Debt, Member, Origin, RepairProgress, Role, State};
+pub use state::{Debt, Member, Origin, Removal, Removals, RepairProgress, Role, State, StateRow};
 
+/// Every insert is repeated for each, so more than this is a mistake.
+pub const REPLICAS_MAX: usize = 4;
 /// A node acts on a server's state for this long after it requested it. Repairs rely on that; see
 /// [`SETTLE_TIME`].
 const FRESH_FOR: Duration = Duration::from_secs(6);
@@ -31,6 +33,9 @@ const FRESH_FOR: Duration = Duration::from_secs(6);
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(8);
 /// A replica whose oldest missing insert is older than this is not read.
 const DELAY_SECONDS_MAX: u64 = 5;
+/// For how long writes skip a server that responds but missed one. It doubles with each miss in a row.
+const AVOIDANCE_MIN: Duration = Duration::from_secs(5);
+const AVOIDANCE_MAX: Duration = Duration::from_secs(60);
 /// Healthy repairs fail once or twice, as when a starting node kills its own statements.
 const REPAIR_FAILURES_MIN: u32 = 3;
 
@@ -340,6 +345,21 @@ impl Topology {
         server.origin(url).is_some() && !self.debts.iter().any(|debt| debt.server == url)
     }
 
+    /// For how much longer another node may take the server of a debt for complete, by the source's last
+    /// state. It has then acted on a state from before the first open gap for as long as it may.
+    pub(super) fn time_until_known(&self, debt: &Debt) -> Duration {
+        let is_read =
+            self.servers.get(&debt.server).is_some_and(|server| server.origin(&debt.server).is_some());
+        let state =
+            self.servers.get(&debt.source).and_then(|source| source.state.as_ref()).filter(|_| is_read);
+        let age = state.and_then(|state| {
+            let gaps = state.gaps.iter().find(|gaps| gaps.debt == *debt)?;
+            // Both times are rounded down.
+            Some(Duration::from_secs(state.now.saturating_sub(gaps.oldest + 1)))
+        });
+        age.map_or(Duration::ZERO, |age| FRESH_FOR.saturating_sub(age))
+    }
+
     /// Whether a server has gone back to a time before a mirror's last deletion, and has not been repaired.
     pub(super) fn has_deleted_rows(&self, url: &str) -> bool {
         let Some(server) = self.servers.get(url).filter(|it| it.origin(url).is_none()) else { return false };
@@ -468,6 +488,15 @@ impl Topology {
         }
         link.empty_since = is_empty.then(|| link.empty_since.unwrap_or(started));
         link.error = Some(reason);
+    }
+
+    /// Has writes skip a server that has failed to take one.
+    pub(super) fn avoid(&mut self, url: &str) {
+        let Some(server) = self.servers.get_mut(url).filter(|it| !it.is_avoided()) else { return };
+        let duration = (AVOIDANCE_MIN * 2_u32.pow(server.link.misses.min(8))).min(AVOIDANCE_MAX);
+        tracing::warn!(url, ?duration, "a store server failed to take a write, avoiding it");
+        server.link.misses += 1;
+        server.link.avoided_until = Some(Instant::now() + duration);
     }
 
     /// Notes that a server has this release's tables.

@@ -4,7 +4,7 @@ use std::{
     collections::HashSet, io::Write as _, os::unix::process::CommandExt as _, path::Path, process::Command,
 };
 
-use metaflow_actors::store::{Credentials, Servers, Store};
+use metaflow_actors::store::{Credentials, Servers, Store, privileges};
 use metaflow_engine::supervisor::{Config, Engine};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -201,16 +201,16 @@ async fn every_line_of_a_password_file_is_valid_and_what_users_lack_is_found() {
     client(&engine, &old).migrate().await.unwrap();
     let store = client(&engine, &new);
     assert_eq!(store.query("SELECT 1", &[], 10).await.unwrap(), b"1\n");
-    assert_eq!(store.dictionary_login_failure().await.unwrap(), None);
+    assert_eq!(privileges::dictionary_login_failure(&store).await.unwrap(), None);
     // An engine without peers grants nothing that reaches other servers. Whoever may create tables may also
     // create temporary ones.
-    let grants = store.missing_grants().await.unwrap();
+    let grants = privileges::missing_grants(&store).await.unwrap();
     assert_eq!((grants.len(), &*grants[2]), (5, "GRANT CREATE TEMPORARY TABLE ON *.* TO metaflow_query"));
     engine.stop().await;
 
     let engine = start(new.clone()).await;
     assert!(client(&engine, &old).rows("SELECT 1").await.is_err());
-    let failure = client(&engine, &new).dictionary_login_failure().await.unwrap();
+    let failure = privileges::dictionary_login_failure(&client(&engine, &new)).await.unwrap();
     assert!(failure.is_some(), "the dictionary still has the old password");
     engine.stop().await;
 }

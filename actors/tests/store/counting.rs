@@ -8,9 +8,13 @@ mod open_minutes;
 use std::collections::BTreeSet;
 
 use metaflow_actors::store::Store;
-use metaflow_schema::enums::ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess};
-use metaflow_schema::enums::{Kind, L7Protocol};
-use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
+use metaflow_schema::{
+    enums::{
+        Kind, L7Protocol,
+        ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess},
+    },
+    tables::sides::ANY_CLIENT_KEY,
+};
 use proptest::{
     collection::vec,
     sample::select,

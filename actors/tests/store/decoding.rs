@@ -1,7 +1,7 @@
 //! Results have the current names of their IDs, and groups with one name are merged.
 
 use metaflow_actors::querier::{Querier, QueryBackend};
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, resources};
 use metaflow_query::language::{Column, Read};
 use metaflow_query::selection::{Aggregate, ExprKind, field};
 use metaflow_query::{Request, Selection};
@@ -33,7 +33,7 @@ async fn fill(store: &Store) {
     ] {
         store.rows(sql).await.unwrap();
     }
-    store.update_shared_names(0).await.unwrap();
+    resources::update_shared_names(store, 0).await.unwrap();
 }
 
 pub(crate) async fn rows(querier: &Querier<impl QueryBackend>, query: &str) -> Value {

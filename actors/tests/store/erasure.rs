@@ -1,5 +1,6 @@
 //! Finds and erases what outlives deleted rows: the quotes of incidents, and the names of resources.
 
+use metaflow_actors::store::erasure;
 use metaflow_query::Request;
 use metaflow_query::deletion::{Deletion, Erasure};
 use metaflow_schema::enums::Kind;
@@ -31,17 +32,18 @@ async fn quotes_and_the_names_of_processes_and_ended_pods_are_found() {
     let request = Request { database: None, now_seconds: now, timezone: None, is_distributed: false };
     let seconds = now - 600..now;
     let deletion = Deletion::compile("logs", Some("body LIKE '%ann%'"), seconds.clone(), &request).unwrap();
-    let found = store.find_erasable(&Erasure::of_rows(&deletion, &seconds, &quotes)).await.unwrap();
+    let found =
+        erasure::find_erasable(&store, &Erasure::of_rows(&deletion, &seconds, &quotes)).await.unwrap();
     assert_eq!(found.quotes, quotes[..1], "another row has the timeout, and the job is a tag value");
 
-    let mut found = store.find_erasable(&Erasure::like("%ann%", &quotes)).await.unwrap();
+    let mut found = erasure::find_erasable(&store, &Erasure::like("%ann%", &quotes)).await.unwrap();
     found.ids.sort();
     assert_eq!(found.quotes, quotes[..1]);
     assert_eq!(found.ids, [(Kind::Pod, 2), (Kind::Process, 1)]);
-    let mut values = store.values_of(&found.ids).await.unwrap();
+    let mut values = erasure::values_of(&store, &found.ids).await.unwrap();
     values.sort();
     assert_eq!(values, ["ann-1", "ended", "job-ann"]);
-    store.erase(&found).await.unwrap();
+    erasure::erase(&store, &found).await.unwrap();
     let names = store.rows("SELECT shown FROM flow_tag.ids ORDER BY id").await.unwrap().concat();
     assert_eq!(names, ["(deleted)", "(deleted)", "ann-2"]);
     assert_eq!(store.rows("SELECT name FROM flow_tag.resources").await.unwrap(), [["ann-2"]]);

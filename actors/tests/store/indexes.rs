@@ -3,7 +3,7 @@
 
 mod slow;
 
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, resources};
 use metaflow_query::selection::{Aggregate, field};
 use metaflow_query::{Compiled, Request, Selection, compile, distributed, names::Names};
 use metaflow_schema::enums::{
@@ -74,7 +74,7 @@ async fn insert_churn(store: &Store) {
         ),
     ];
     execute(store, &statements).await;
-    store.update_shared_names(0).await.unwrap();
+    resources::update_shared_names(store, 0).await.unwrap();
 }
 
 /// A few lines that stand out, in several blocks.
@@ -188,7 +188,7 @@ async fn insert_pods_in_use(store: &Store) {
             execute(store, &[&sql]).await;
         }
     }
-    store.update_shared_names(version(0)).await.unwrap();
+    resources::update_shared_names(store, version(0)).await.unwrap();
 }
 
 #[tokio::test]
@@ -286,7 +286,7 @@ async fn a_new_pod_is_not_compared_with_the_pods_that_ever_existed() {
         let row = format!("(11, 'new', '{name}', 'b', 'b', {version})");
         execute(&store, &[&format!("INSERT INTO flow_tag.resources {columns} VALUES {row}")]).await;
         let before = kit::rows_read(&store).await;
-        store.update_shared_names(version).await.unwrap();
+        resources::update_shared_names(&store, version).await.unwrap();
         let read = kit::rows_read(&store).await - before;
         assert!(read < u64::from(PODS) / 10, "{read} rows were read");
         assert_eq!(

@@ -2,7 +2,7 @@
 //! and restarts.
 
 use bytes::Bytes;
-use metaflow_actors::store::{Error, FenceCondition, Insert, Migration, Store};
+use metaflow_actors::store::{Error, FenceCondition, Insert, Migration, Store, fence};
 use metaflow_engine::supervisor::{Config, Engine, Limits};
 use metaflow_schema::{
     Rows, TABLES,
@@ -82,9 +82,9 @@ async fn large_block_is_one_part_and_its_batches_can_be_looked_up() {
 
     let ids: Vec<_> = (0..10_000).map(kit::id).collect();
     let hour = NEW_YEAR / 3600;
-    let stored = store.stored_batches(&NETWORK_MAP_1S, hour, &ids).await.unwrap();
+    let stored = fence::stored_batches(&store, &NETWORK_MAP_1S, hour, &ids).await.unwrap();
     assert_eq!(stored.into_iter().collect::<Vec<_>>(), [kit::id(5)]);
-    assert!(store.stored_batches(&NETWORK_MAP_1S, hour + 1, &ids).await.unwrap().is_empty());
+    assert!(fence::stored_batches(&store, &NETWORK_MAP_1S, hour + 1, &ids).await.unwrap().is_empty());
     engine.stop().await;
 }
 

@@ -2,15 +2,18 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
-use metaflow_actors::querier::{self, Querier, QueryBackend};
-use metaflow_actors::runtime::memory::Budget;
-use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
-use metaflow_actors::runtime::supervisor::Supervisor;
-use metaflow_actors::store::{RollupJob, RollupRound, Store};
+use metaflow_actors::{
+    querier::{self, Querier, QueryBackend},
+    runtime::{
+        memory::Budget,
+        rows::{BatchId, Labeled, Outcome, Report, Rows},
+        supervisor::Supervisor,
+    },
+    store::{RollupJob, RollupRound, Store},
+};
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
 use metaflow_query::{Compiled, Request, Statement, StoreView, compile_with, view::window_end};
-use metaflow_schema::retention::Retention;
-use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
+use metaflow_schema::{ColumnData, Table, retention::Retention, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
@@ -116,6 +119,7 @@ pub(crate) async fn querier<S: QueryBackend>(store: S) -> (Supervisor, Querier<S
         timeout: TEST_TIMEOUT,
         memory_bytes: Some(1 << 30),
         retention: Retention::default(),
+        cache_bytes: 64 << 20,
     };
     let supervisor = Supervisor::start().await.unwrap();
     let querier = Querier::start(&supervisor, store, config).await.unwrap();

@@ -21,6 +21,7 @@ mod instances;
 mod kit;
 mod latency;
 mod minute_counts;
+mod pages;
 mod path;
 mod peers;
 mod plain_tags;

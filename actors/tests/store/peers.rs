@@ -5,7 +5,8 @@ mod slow;
 use std::sync::Arc;
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, StoreView, compile, compile_with, rollup::Findings, view::Contents};
+use metaflow_counting::rules::findings::Findings;
+use metaflow_query::{Compiled, Request, StoreView, compile, compile_with, view::Contents};
 use metaflow_schema::enums::{
     Kind,
     ObservationPoint::{self, ClientProcess, Rest, ServerProcess},

@@ -2,7 +2,7 @@
 //! queries on rows that store their tags as plain strings.
 
 use metaflow_actors::metadata::resources::{DiscoveryInfo, Resource};
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, resources};
 use metaflow_schema::enums::Kind;
 use metaflow_testkit::Random;
 
@@ -145,7 +145,7 @@ async fn store_resources(store: &Store) {
         }
     }
     store.rows(&format!("INSERT INTO flow_tag.dictionary VALUES {}", ids.join(","))).await.unwrap();
-    store.put_resources(&resources, 1).await.unwrap();
+    resources::put_resources(store, &resources, 1).await.unwrap();
 }
 
 /// Stores the same rows twice: with IDs and with plain strings.

@@ -2,7 +2,8 @@
 
 mod slow;
 
-use metaflow_actors::store::Store;
+use metaflow_actors::{querier::pages::top, store::Store};
+use metaflow_api::query::TopRequest;
 use metaflow_query::{StoreView, rollup::Progress};
 
 use crate::kit::{self, NEW_YEAR};
@@ -23,6 +24,15 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
              1 + intDiv(number, 630) AS port FROM numbers(631))"
         );
         store.rows(&insert).await.unwrap();
+    }
+    // No minute has closed yet, or the range starts within the first one.
+    let (_supervisor, querier) = kit::querier(store.clone()).await;
+    for (seconds, now, covered) in [(600, START + 27, 20), (60, START + 47, 40)] {
+        store.refresh_view().await;
+        let top = Box::pin(top::read(&querier, &TopRequest { seconds, until: None }, now)).await.unwrap();
+        assert_eq!((top.seconds, top.services[0].requests), (covered, 10 * u64::from(covered)));
+        let query = format!("SELECT Avg(request) FROM application WHERE time > now() - {seconds}");
+        assert_eq!(kit::query_result_at(&store, &query, now).await, [["10"]]);
     }
     kit::roll_up(&store, NEW_YEAR).await;
     let since = "rates are per second since 2039-12-31 23:49:30 UTC, when the data starts";
@@ -46,8 +56,10 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
     let by_row = "SELECT DISTINCT r FROM (SELECT time, Avg(request) AS r FROM application.1m WHERE time >= \
                   now() - 360 AND server_port = 1 GROUP BY time)";
     assert_eq!(kit::query_result(&store, by_row).await, [["10"]]);
-    let (_supervisor, querier) = kit::querier(store.clone()).await;
-    let top = Box::pin(querier.top(900, Some(NEW_YEAR - 1), NEW_YEAR + 60)).await.unwrap();
+    let top =
+        Box::pin(top::read(&querier, &TopRequest { seconds: 900, until: Some(NEW_YEAR - 1) }, NEW_YEAR + 60))
+            .await
+            .unwrap();
     assert_eq!((top.seconds, top.services[0].requests), (630, 6_363));
     // Late rows elsewhere in the range do not change its start.
     let view = kit::view(&store, NEW_YEAR).await;
@@ -101,10 +113,11 @@ async fn top_ends_with_the_newest_window() {
     insert_steady(&store).await;
     let (_supervisor, querier) = kit::querier(store.clone()).await;
     for (seconds, until, covered) in [(60, None, 60), (30, None, 30), (60, Some(NEW_YEAR - 30), 60)] {
-        let top = Box::pin(querier.top(seconds, until, NEW_YEAR - 10)).await.unwrap();
+        let top = Box::pin(top::read(&querier, &TopRequest { seconds, until }, NEW_YEAR - 10)).await.unwrap();
         let [service] = &top.services[..] else { panic!("{top:?}") };
         assert_eq!((top.seconds, service.requests, service.pending), (covered, 10 * u64::from(covered), 3));
         assert_eq!(Vec::from_iter(&service.callers), ["10.0.0.1"]);
+        assert_eq!(top.until, until.map_or(NEW_YEAR - 20, |last| last + 1));
     }
     engine.stop().await;
 }

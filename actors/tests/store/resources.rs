@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use metaflow_actors::metadata::address_matcher::AddressMatcher;
 use metaflow_actors::metadata::overrides::Overrides;
 use metaflow_actors::metadata::resources::{DiscoveryInfo, Resource};
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, resources};
 use metaflow_schema::{enums::Kind, epochs};
 
 use crate::kit;
@@ -24,8 +24,8 @@ fn resource(kind: Kind, key: &str, name: &str, disambiguator: &str, detail: &str
 }
 
 async fn put(store: &Store, version: u64, resources: &[Resource]) {
-    store.put_resources(resources, version).await.unwrap();
-    store.update_shared_names(version).await.unwrap();
+    resources::put_resources(store, resources, version).await.unwrap();
+    resources::update_shared_names(store, version).await.unwrap();
 }
 
 /// The display names that query results show for all IDs of a kind.
@@ -46,10 +46,10 @@ async fn host_tags_are_set_and_removed_without_the_agent() {
     let stored = "SELECT attributes['tag.team'], attributes['tag.rack'], length(attributes), version \
                   FROM flow_tag.resources FINAL ORDER BY key";
     for version in [6, 7] {
-        store.retag_hosts(&["web", "absent"], &all, version).await.unwrap();
+        resources::retag_hosts(&store, &["web", "absent"], &all, version).await.unwrap();
         assert_eq!(store.rows(stored).await.unwrap(), [["it's", "7", "3", "6"], ["", "", "1", "5"]]);
     }
-    store.retag_hosts(&["m1"], &Overrides::default(), 8).await.unwrap();
+    resources::retag_hosts(&store, &["m1"], &Overrides::default(), 8).await.unwrap();
     assert_eq!(store.rows(stored).await.unwrap(), [["", "", "1", "8"], ["", "", "1", "5"]]);
     engine.stop().await;
 }
@@ -81,13 +81,13 @@ async fn names_are_updated_disambiguated_and_expired() {
     let container = |key, name| resource(Kind::Container, key, name, "m1", "web");
     put(&store, 4, &[container("c0", "old"), container("c1", "new")]).await;
     assert_eq!(display_names(&store, Kind::Container).await, ["old", "new", "c9"]);
-    store.delete_expired(now, 5).await.unwrap();
+    resources::delete_expired(&store, now, 5).await.unwrap();
     assert_eq!(display_names(&store, Kind::Container).await, ["new", "c9"]);
     let left = "SELECT DISTINCT kind, key FROM flow_tag.resources ORDER BY kind, key";
     assert_eq!(store.rows(left).await.unwrap(), [["3", "m1"], ["3", "m2"], ["14", "c1"]]);
     assert_eq!(display_names(&store, Kind::Process).await, ["app"]);
     let ids = [(Kind::Process, 1), (Kind::Container, 1), (Kind::Container, 2)];
-    assert_eq!(store.dropped_ids(&ids).await.unwrap(), [ids[1]]);
+    assert_eq!(resources::dropped_ids(&store, &ids).await.unwrap(), [ids[1]]);
     engine.stop().await;
 }
 
@@ -112,12 +112,15 @@ async fn discovered_resources_are_shared_and_keep_metadata_when_ended() {
         ..resource(Kind::Pod, key, "web-1", "c1/shop", "shop")
     };
     let many: Vec<Resource> = (0..4_500).map(|at| pod(&format!("p{at:04}"), 0)).collect();
-    store.put_resources(&many, 5).await.unwrap();
-    store
-        .put_resources(&[resource(Kind::Host, "m1", "web", "m1", ""), pod("old", now - 90_000)], 6)
-        .await
-        .unwrap();
-    store.end_resources(&[((Kind::Pod, "p0007".to_owned()), now - 9)], 7).await.unwrap();
+    resources::put_resources(&store, &many, 5).await.unwrap();
+    resources::put_resources(
+        &store,
+        &[resource(Kind::Host, "m1", "web", "m1", ""), pod("old", now - 90_000)],
+        6,
+    )
+    .await
+    .unwrap();
+    resources::end_resources(&store, &[((Kind::Pod, "p0007".to_owned()), now - 9)], 7).await.unwrap();
 
     let ended = "SELECT arrayStringConcat(places, ' '), parents[10], toUInt32(since), toUInt32(until), \
                  version FROM flow_tag.resources FINAL WHERE key = 'p0007'";
@@ -128,17 +131,17 @@ async fn discovered_resources_are_shared_and_keep_metadata_when_ended() {
     // After this long, no row can reference the resource, whatever its kind.
     let workload = |key: &str, until| Resource { kind: Kind::PodGroup, ..pod(key, until) };
     let days = |days: u32| now - days * 86_400;
-    store.put_resources(&[workload("w1", days(51)), workload("w2", days(49))], 8).await.unwrap();
-    store.delete_expired(epochs::epoch_of(now), 0).await.unwrap();
+    resources::put_resources(&store, &[workload("w1", days(51)), workload("w2", days(49))], 8).await.unwrap();
+    resources::delete_expired(&store, epochs::epoch_of(now), 0).await.unwrap();
     let left = "SELECT key FROM flow_tag.resources WHERE kind = 10";
     assert_eq!(store.rows(left).await.unwrap(), [["w2"]]);
 
     // One provider is still being watched. The other has been gone for over a month.
     let mut abandoned = pod("p-x", 0);
     abandoned.discovery.source = "kubernetes/c2".to_owned();
-    store.put_resources(&[abandoned], 9).await.unwrap();
-    store.mark_providers_active(&["kubernetes/c1".to_owned()], 31 * 86_400_000).await.unwrap();
-    store.mark_providers_active(&[], 32 * 86_400_000).await.unwrap();
+    resources::put_resources(&store, &[abandoned], 9).await.unwrap();
+    resources::mark_providers_active(&store, &["kubernetes/c1".to_owned()], 31 * 86_400_000).await.unwrap();
+    resources::mark_providers_active(&store, &[], 32 * 86_400_000).await.unwrap();
     let there = "SELECT source, countIf(until = 0) FROM flow_tag.resources FINAL WHERE source != '' \
                  GROUP BY source ORDER BY source";
     let expected = [["kubernetes/c1", "4499"], ["kubernetes/c2", "0"]];

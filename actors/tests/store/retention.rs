@@ -1,6 +1,10 @@
 //! Retention applies to rows that are already stored, and IDs follow it.
 
-use metaflow_actors::store::{Store, StoredPartition};
+use metaflow_actors::store::{
+    Store, StoredPartition, resources,
+    retention::{apply_retention, forget_absent_nodes, inherit_retention},
+    space,
+};
 use metaflow_query::rollup::Progress;
 use metaflow_schema::{
     epochs,
@@ -28,15 +32,15 @@ async fn the_longest_setting_applies_to_existing_rows_and_to_their_ids() {
         until(sql, async || cell(&store, sql).await == expected).await;
     };
 
-    assert_eq!(store.apply_retention(1, logs(500)).await.unwrap(), Default::default());
+    assert_eq!(apply_retention(&store, 1, logs(500)).await.unwrap(), Default::default());
     expect(days_of_parts, "500").await;
     // A node with a shorter setting changes nothing, however often it tries.
     let mutations = "SELECT count() FROM system.mutations";
     let before = cell(&store, mutations).await;
     for _ in 0..2 {
-        assert_eq!(store.apply_retention(2, logs(2)).await.unwrap().overridden, [(Signal::Logs, 500, 1)]);
-        store.forget_absent_nodes().await.unwrap();
-        store.apply_retention(1, logs(500)).await.unwrap();
+        assert_eq!(apply_retention(&store, 2, logs(2)).await.unwrap().overridden, [(Signal::Logs, 500, 1)]);
+        forget_absent_nodes(&store).await.unwrap();
+        apply_retention(&store, 1, logs(500)).await.unwrap();
     }
     assert_eq!(cell(&store, mutations).await, before);
 
@@ -44,7 +48,7 @@ async fn the_longest_setting_applies_to_existing_rows_and_to_their_ids() {
     let names = [10, 45, 52, 53].map(|age| format!("(13, {age}, 'p{age}', {})", epoch - age));
     cell(&store, &format!("INSERT INTO flow_tag.dictionary VALUES {}", names.join(","))).await;
     let collect = async || {
-        store.delete_expired(epoch, 0).await.unwrap();
+        resources::delete_expired(&store, epoch, 0).await.unwrap();
         cell(&store, "SELECT id FROM flow_tag.dictionary ORDER BY id").await
     };
     assert_eq!(collect().await, "10 45 52");
@@ -52,15 +56,15 @@ async fn the_longest_setting_applies_to_existing_rows_and_to_their_ids() {
     // The first node is gone.
     cell(&store, "ALTER TABLE flow_tag.retention DELETE WHERE node = 1 SETTINGS mutations_sync = 1").await;
     cell(&store, "INSERT INTO flow_tag.retention VALUES (1, 'logs', 500, 1000)").await;
-    assert_eq!(store.apply_retention(2, logs(2)).await.unwrap().overridden.len(), 1);
-    store.forget_absent_nodes().await.unwrap();
-    assert_eq!(store.apply_retention(2, logs(2)).await.unwrap(), Default::default());
+    assert_eq!(apply_retention(&store, 2, logs(2)).await.unwrap().overridden.len(), 1);
+    forget_absent_nodes(&store).await.unwrap();
+    assert_eq!(apply_retention(&store, 2, logs(2)).await.unwrap(), Default::default());
     expect("SELECT body FROM telemetry.logs", "new").await;
 
     // Rows that an operator's TTL keeps for longer than any setting also keep their IDs.
     cell(&store, "ALTER TABLE event.file_event MODIFY TTL toDateTime(time) + INTERVAL 2 YEAR").await;
     cell(&store, "INSERT INTO event.file_event (time) VALUES (now() - 440 * 86400)").await;
-    assert_eq!(store.apply_retention(2, logs(2)).await.unwrap().custom, ["file_event"]);
+    assert_eq!(apply_retention(&store, 2, logs(2)).await.unwrap().custom, ["file_event"]);
     assert_eq!(collect().await, "10 45");
     engine.stop().await;
 }
@@ -73,8 +77,7 @@ async fn minutes_serve_a_range_whose_seconds_a_full_disk_has_cost() {
     let query = format!("SELECT Sum(byte) FROM network WHERE time >= {start} AND time < {}", start + 90);
     let reads_seconds = async || kit::planned(&store, &query, NEW_YEAR).await.contains("network_map.1s");
     assert!(reads_seconds().await);
-    store
-        .drop_partition(&StoredPartition { table: &NETWORK_MAP_1S, start, rows: 0, bytes: 0 })
+    space::drop_partition(&store, &StoredPartition { table: &NETWORK_MAP_1S, start, rows: 0, bytes: 0 })
         .await
         .unwrap();
     assert!(!reads_seconds().await);
@@ -87,7 +90,7 @@ async fn queries_warn_of_the_rows_that_a_full_disk_has_cost() {
     let (engine, store) = kit::engine(dir.path()).await;
     let (recent, old) = (NEW_YEAR - 2 * 86_400, NEW_YEAR - 20 * 86_400);
     for (table, start) in [(&LOGS, recent), (&NETWORK_MAP_1M, recent), (&NETWORK_1H, old)] {
-        store.drop_partition(&StoredPartition { table, start, rows: 0, bytes: 0 }).await.unwrap();
+        space::drop_partition(&store, &StoredPartition { table, start, rows: 0, bytes: 0 }).await.unwrap();
     }
     let progress = Progress { minutes_until: NEW_YEAR, hours_until: NEW_YEAR, ..Progress::default() };
     let hour = |start: u32| format!("time >= {start} AND time < {}", start + 3_600);
@@ -108,5 +111,21 @@ async fn queries_warn_of_the_rows_that_a_full_disk_has_cost() {
         let notes = kit::compiled(&query, NEW_YEAR, view).notes.concat();
         assert_eq!(notes.contains("dropped to free disk space"), warns, "{query}: {notes}");
     }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_store_of_an_earlier_release_keeps_its_raw_minutes_until_a_setting_shortens_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let raw = Signal::RawMinuteMetrics;
+    let inherited = async |own: Retention| inherit_retention(&store, own, &[raw]).await.unwrap().days(raw);
+    assert_eq!(inherited(Retention::default()).await, 3);
+    store.rows("INSERT INTO flow_tag.retention VALUES (1, 'minute_metrics', 30, 1)").await.unwrap();
+    assert_eq!(inherited(Retention::default()).await, 30);
+    assert_eq!(inherited(Retention::default().with(Signal::MinuteMetrics, 7)).await, 7);
+    let applied = apply_retention(&store, 2, Retention::default()).await.unwrap();
+    assert_eq!(applied.overridden, [(raw, 30, 1)]);
+    assert_eq!(apply_retention(&store, 1, Retention::default()).await.unwrap().overridden, []);
     engine.stop().await;
 }

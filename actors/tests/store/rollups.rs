@@ -16,8 +16,10 @@ use metaflow_schema::{
 };
 use metaflow_testkit::until;
 
-use crate::decoding::rows;
-use crate::kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large};
+use crate::{
+    decoding::rows,
+    kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large},
+};
 
 /// Three hours of traffic end ten minutes before the queries.
 const START: u32 = NEW_YEAR - 11_400;
@@ -211,6 +213,23 @@ async fn links_whose_sides_agree_or_that_have_only_one_are_compared_in_one_pass(
     // Two more passes count the rows of each minute.
     assert_eq!((kit::rows_read(&store).await - before) / ROWS, 3);
     assert_eq!(query_result(&store, "SELECT count() FROM requests").await, [["30300"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_minute_stays_open_until_its_rows_have_arrived_but_is_not_opened_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let sql = format!(
+        "INSERT INTO flow_metrics.`application_map.1s` (time, server_key, client_key, request, \
+         observation_point) SELECT {START} + number, 8, 5, 1, 4 FROM numbers(120)"
+    );
+    cell(&store, &sql).await;
+    let mut job = RollupJob::new(store.clone());
+    for (arrived, minutes, reached) in [(60, 1, 60), (0, 0, 60), (120, 1, 120)] {
+        let round = job.run_on_arrived(START + 120, START + arrived).await.unwrap();
+        assert_eq!((round.minutes, round.progress.minutes_until), (minutes, START + reached), "{arrived}");
+    }
     engine.stop().await;
 }
 

@@ -15,8 +15,10 @@ use metaflow_schema::{
     tables::{APPLICATION_MAP_1S, L7_FLOW_LOG},
 };
 
-use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up, roll_up_large};
-use crate::sql::{one_of_two_shards, run};
+use crate::{
+    kit::{self, NEW_YEAR, planned, query_result, roll_up, roll_up_large},
+    sql::{one_of_two_shards, run},
+};
 
 /// Each case has five minutes, so that it is out of the others' reach.
 const CASE_SECONDS: u32 = 300;

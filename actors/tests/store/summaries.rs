@@ -1,5 +1,6 @@
 //! When the job summarizes a day of samples again, and when it publishes it.
 
+use metaflow_actors::store::rollup::summarize_samples;
 use metaflow_schema::retention::Retention;
 
 use crate::kit::{self, NEW_YEAR};
@@ -16,7 +17,7 @@ async fn summaries_follow_the_stored_samples() {
     };
     // Returns whether the first day is published, and the sum of all that is summarized.
     let summarize = async || {
-        while store.summarize_samples(NEW_YEAR + 100_000, Retention::default()).await.unwrap() {}
+        while summarize_samples(&store, NEW_YEAR + 100_000, Retention::default()).await.unwrap() {}
         let total = run("SELECT sum(total) FROM rollup.`samples.5m` FINAL").await;
         [run(&metaflow_query::summaries::days().sql).await.remove(1), total.concat()]
     };

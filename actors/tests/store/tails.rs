@@ -1,10 +1,10 @@
 //! A tail gets each row once, whatever its times, or counts it as skipped.
 
+use metaflow_actors::querier::TailQuery;
 use metaflow_actors::runtime::memory::Permit;
 use metaflow_actors::runtime::rows::Labeled;
 use metaflow_actors::store::Store;
 use metaflow_actors::writer::{Config, Writer, noop_before_insert};
-use metaflow_api::tail::{TailRequest, TailTable};
 use metaflow_schema::{
     ColumnData, Rows, Table,
     tables::{LOGS, SPANS},
@@ -35,13 +35,13 @@ async fn late_rows_and_slow_inserts_are_followed_and_skipped_rows_are_counted() 
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let (_supervisor, querier) = kit::querier(store.clone()).await;
-    for (table, name) in [(&LOGS, TailTable::Logs), (&SPANS, TailTable::Spans)] {
+    for table in [&LOGS, &SPANS] {
         let sql = format!("SELECT batch_seq FROM {} WHERE batch_seq != 9 ORDER BY 1 LIMIT 3", table.name);
-        let mut request = TailRequest { table: name, sql, cursor: None, timezone: None };
+        let mut request = TailQuery { table, sql, cursor: None };
         let mut poll = async || {
             let response = querier.tail_sql(&request, NOW_MS).await.unwrap();
             request.cursor = Some(response.cursor);
-            json!([response.values, response.skipped])
+            json!([response.rows, response.skipped])
         };
         write(&store, table, 1, 1, || NOW_MS - 3_600_000).await;
         write(&store, table, 2, 1, || NOW_MS).await;
@@ -55,8 +55,7 @@ async fn late_rows_and_slow_inserts_are_followed_and_skipped_rows_are_counted() 
         assert_eq!(poll().await, json!([[], 0]));
     }
     for sql in ["SELECT count() FROM logs", "SELECT time FROM spans", "SHOW TABLES"] {
-        let request =
-            TailRequest { table: TailTable::Logs, sql: sql.to_owned(), cursor: None, timezone: None };
+        let request = TailQuery { table: &LOGS, sql: sql.to_owned(), cursor: None };
         let error = querier.tail_sql(&request, NOW_MS).await.unwrap_err();
         assert!(error.to_string().contains("expected a SELECT from logs"), "{sql}: {error}");
     }

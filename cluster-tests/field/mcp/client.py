@@ -31,6 +31,8 @@ async def check(url, mode):
         await call("metric_names", "metaflow_requests_total")
         await call("promql", '"value"]', query="sum(rate(metaflow_requests_total[5m]))")
         await call("promql", '"samples"', query="vector(1)", since="1h")
+        await call("services", '"callers"', since="5m")
+        await call("requests", '"start_unix_us"', filter="/mcp-test", limit=5)
         await call("logs", "out of stock", query=SELECTOR, limit=5)
         await call("search_traces", '"values":[[', query="{}", since="5m")
         await call("sql", "line 1, column 8", is_error=True, query="SELECT nothing FROM application")

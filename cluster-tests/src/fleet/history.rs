@@ -3,7 +3,7 @@
 //! Hours reach back 30 days, and minutes one day: a month of them would take the reference fleet 700 million
 //! rows. A query that needs older minutes therefore reads less here than on a real fleet.
 
-use metaflow_query::rollup::{add_up_period, table_name};
+use metaflow_counting::{sql::table_name, sums::add_up_period};
 use metaflow_schema::{
     Table,
     rollup::{COUNTED_TABLES, Period, ROLLUPS},

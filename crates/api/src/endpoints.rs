@@ -13,12 +13,23 @@ use crate::alerts::{self, Alerting, AlertsRequest};
 use crate::cluster::{
     DrainPlan, KnownAgent, MemberOptions, MemberReport, Members, Overview, Reachability, Removed, Status,
 };
+use crate::common::PageRequest;
 use crate::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
 };
 use crate::documents::{
     Dashboard, DashboardChange, DashboardParams, DashboardSummary, DocumentChanged, SavedView, ViewChange,
+};
+use crate::explore::{
+    AreaComparison, Explored, Facets, FoundRow, GroupingRequest, ListRequest, PatternList, RowChart,
+    RowGroups, RowList, RowRequest, RowSelection, Translation,
+    errors::{Exceptions, FailedRequests, Occurrences, OccurrencesRequest},
+    filter::{Completion, CompletionRequest, FieldNames, FieldsRequest, FilterTerms, TermsRequest},
+    inventory::{
+        Arrivals, ArrivalsRequest, LiveRequestKey, Namespaces, ObservationRequest, ObservationTags,
+        ProfiledChart, ProfiledList, ProfiledRequest, SearchRequest, SearchResult, StoredRequest,
+    },
 };
 use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse, PluginsResponse};
 use crate::incidents::{AcceptIncident, AlertHistory, HistoryRequest, Incident, IncidentRequest, Incidents};
@@ -34,11 +45,15 @@ use crate::query::{
     Profile, ProfileRequest, QueryRequest, QueryResponse, ResultRow, SpanRow, Success, TopRequest,
     TopResponse, TraceRequest, TraceTree,
 };
+use crate::services::{
+    ActiveServices, DetailsParams, MapParams, Page, ServiceDetails, ServiceList, ServiceMap, ServiceNetwork,
+    ServiceParams, ServiceTags, ServiceTraffic, TrafficParams,
+};
 use crate::session::{Login, LoginLink, RevokeSessions, SessionStatus};
 use crate::stores::{AddStore, DeleteRows, Deleted, DrainStore, ReplaceStore, StoreChanged, StoreServer};
 use crate::tags::{self, Overrides};
 use crate::tail::{TailRequest, TailResponse};
-use crate::{Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
+use crate::{Body, Both, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
 /// Declares a constant for each endpoint, so that none can be missing from the OpenAPI document.
 macro_rules! endpoints {
@@ -68,6 +83,20 @@ endpoints! {
     FOLDED_STACKS: Get "/v1/profile/folded", ProfileRequest => Text;
     /// Request rates, errors and latencies of the active services.
     TOP: Get "/v1/top", TopRequest => TopResponse;
+    /// The services with their rates, errors, latencies and callers.
+    SERVICES: Get "/v1/services", PageRequest => Page<ServiceList>;
+    /// When each service had its first and its last request.
+    ACTIVE_SERVICES: Get "/v1/services/active", PageRequest => Page<ActiveServices>;
+    /// The calls between services, or between groups of them.
+    MAP: Get "/v1/map", Both<MapParams, PageRequest> => Page<ServiceMap>;
+    /// The requests of a service or a group over time.
+    SERVICE_TRAFFIC: Get "/v1/service/traffic", Both<TrafficParams, PageRequest> => Page<ServiceTraffic>;
+    /// A service's requests by endpoint, instance, caller or callee.
+    SERVICE_DETAILS: Get "/v1/service/details", Both<DetailsParams, PageRequest> => Page<ServiceDetails>;
+    /// The tags and labels of a service's latest instances.
+    SERVICE_TAGS: Get "/v1/service/tags", Both<ServiceParams, PageRequest> => Page<ServiceTags>;
+    /// A service's TCP connections. The filter does not apply.
+    SERVICE_NETWORK: Get "/v1/service/network", Both<ServiceParams, PageRequest> => Page<ServiceNetwork>;
     /// The health of services, and the causes of their problems.
     DIAGNOSIS: Get "/v1/diagnosis", DiagnosisRequest => Diagnosis;
     /// The incidents and deployments in a time range.
@@ -88,8 +117,51 @@ endpoints! {
     CHANGES: Get "/v1/changes", ChangesRequest => ServiceChanges;
     /// The patterns of log records.
     LOG_PATTERNS: Get "/v1/log-patterns", LogPatternsRequest => LogPatterns;
+    /// A page of requests, spans or log records.
+    EXPLORE_ROWS: Post "/v1/explore/rows", Body<ListRequest> => Explored<RowList>;
+    /// All fields of one row.
+    EXPLORE_ROW: Post "/v1/explore/row", Body<RowRequest> => Explored<FoundRow>;
+    /// A heat map of requests or spans, or the volume of logs.
+    EXPLORE_CHART: Post "/v1/explore/chart", Body<RowSelection> => Explored<RowChart>;
+    /// The most frequent values of some fields.
+    EXPLORE_FACETS: Post "/v1/explore/facets", Body<GroupingRequest> => Explored<Facets>;
+    /// Counts, errors and durations by any fields.
+    EXPLORE_GROUPS: Post "/v1/explore/groups", Body<GroupingRequest> => Explored<RowGroups>;
+    /// The values that are more common in an area of the chart than in the other rows.
+    EXPLORE_COMPARISON: Post "/v1/explore/comparison", Body<RowSelection> => Explored<AreaComparison>;
+    /// The patterns of the selected log records.
+    EXPLORE_PATTERNS: Post "/v1/explore/patterns", Body<RowSelection> => Explored<PatternList>;
+    /// A list as SQL, and as TraceQL or LogQL.
+    EXPLORE_TRANSLATION: Post "/v1/explore/translation", Body<ListRequest> => Explored<Translation>;
+    /// The terms of a filter, and what is wrong with them.
+    EXPLORE_TERMS: Post "/v1/explore/terms", Body<TermsRequest> => Explored<FilterTerms>;
+    /// Completions of the name or value that is being typed in a filter.
+    EXPLORE_COMPLETION: Post "/v1/explore/completion", Body<CompletionRequest> => Explored<Completion>;
+    /// The fields that filters, lists and groups can name.
+    EXPLORE_FIELDS: Post "/v1/explore/fields", Body<FieldsRequest> => Explored<FieldNames>;
+    /// Failed requests by endpoint and over time.
+    EXPLORE_FAILURES: Post "/v1/explore/failures", Body<PageRequest> => Explored<FailedRequests>;
+    /// The exceptions in logs and spans, by type and message.
+    EXPLORE_EXCEPTIONS: Post "/v1/explore/exceptions", Body<PageRequest> => Explored<Exceptions>;
+    /// The latest exceptions of a group, with their stack traces.
+    EXPLORE_OCCURRENCES: Post "/v1/explore/occurrences", Body<OccurrencesRequest> => Explored<Occurrences>;
+    /// Finds services, pods and hosts by a part of their name.
+    EXPLORE_SEARCH: Post "/v1/explore/search", Body<SearchRequest> => Explored<SearchResult>;
+    /// The environments and namespaces of the services that had requests.
+    EXPLORE_NAMESPACES: Post "/v1/explore/namespaces", Body<PageRequest> => Explored<Namespaces>;
+    /// The kinds of data that the cluster has received.
+    EXPLORE_ARRIVALS: Post "/v1/explore/arrivals", Body<ArrivalsRequest> => Explored<Arrivals>;
+    /// Profiled processes, services or hosts, the busiest first.
+    EXPLORE_PROFILES: Post "/v1/explore/profiles", Body<ProfiledRequest> => Explored<ProfiledList>;
+    /// The running or waiting threads of profiled processes over time.
+    EXPLORE_PROFILE_CHART: Post "/v1/explore/profile-chart", Body<ProfiledRequest> => Explored<ProfiledChart>;
+    /// Further tags of a row in a trace.
+    EXPLORE_OBSERVATION: Post "/v1/explore/observation",
+        Body<ObservationRequest> => Explored<ObservationTags>;
+    /// Finds the stored row of a request from the live stream.
+    EXPLORE_LIVE_REQUEST: Post "/v1/explore/live-request", Body<LiveRequestKey> => Explored<StoredRequest>;
     /// The log records or spans that have been stored since the previous call.
-    TAIL: Post "/v1/tail", Body<TailRequest> => TailResponse;
+    TAIL: Post "/v1/tail", Body<TailRequest> => Explored<TailResponse>;
     /// Streams live requests from the whole cluster until the client disconnects.
     OBSERVE: Get "/v1/observe", LiveFilter => Lines<LiveLine>;
     /// Searches, counts and lists the agents in the cluster.

@@ -9,10 +9,12 @@ pub mod admin;
 pub mod agents;
 pub mod alerts;
 pub mod cluster;
+pub mod common;
 pub mod diagnosis;
 pub mod dictionary;
 pub mod documents;
 pub mod endpoints;
+pub mod explore;
 pub mod groups;
 pub mod incidents;
 pub mod ingest;
@@ -25,6 +27,7 @@ mod openapi;
 pub mod patterns;
 pub mod placement;
 pub mod query;
+pub mod services;
 pub mod session;
 pub mod stores;
 pub mod tabular;
@@ -55,7 +58,10 @@ pub fn response_timeout(path: &str) -> Duration {
         "/v1/stats/",
         "/v1/profile/",
         "/v1/top",
+        "/v1/service",
+        "/v1/map",
         "/v1/tail",
+        explore::PREFIX,
         "/v1/diagnosis",
         "/v1/changes",
         "/v1/objectives",
@@ -91,6 +97,10 @@ pub enum Method {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 pub struct NoParams {}
+
+/// The query parameters of two types.
+#[derive(Debug)]
+pub struct Both<A, B>(PhantomData<(A, B)>);
 
 /// A JSON request body.
 #[derive(Debug)]

@@ -21,6 +21,10 @@ pub struct LiveFilter {
     pub status: Option<String>,
     /// The agent ID.
     pub agent: Option<u32>,
+    /// Terms such as `code=5xx duration>1s`; see `docs/filters.md`.
+    pub filter: Option<String>,
+    /// Ignores the filter's invalid terms instead of refusing them.
+    pub lenient: Option<bool>,
 }
 
 /// A line of the stream.

@@ -9,7 +9,7 @@ use utoipa::openapi::{
 };
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
-use crate::{Body, Endpoint, ErrorResponse, Lines, Method, NoContent, Text, endpoints};
+use crate::{Body, Both, Endpoint, ErrorResponse, Lines, Method, NoContent, Text, endpoints};
 
 const JSON: &str = "application/json";
 
@@ -43,6 +43,13 @@ pub(crate) trait Input {
 impl<P: IntoParams> Input for P {
     fn describe(operation: OperationBuilder, _: &mut Schemas) -> OperationBuilder {
         operation.parameters(Some(P::into_params(|| Some(ParameterIn::Query))))
+    }
+}
+
+impl<A: IntoParams, B: IntoParams> Input for Both<A, B> {
+    fn describe(operation: OperationBuilder, _: &mut Schemas) -> OperationBuilder {
+        let in_query = || Some(ParameterIn::Query);
+        operation.parameters(Some([A::into_params(in_query), B::into_params(in_query)].concat()))
     }
 }
 

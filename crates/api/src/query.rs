@@ -181,6 +181,8 @@ pub struct ProfileRequest {
     pub profile_event_type: String,
     /// An additional SQL condition on tags.
     pub tag_filter: String,
+    /// Likewise in the filter syntax, such as `host=web-1 namespace=shop`.
+    pub filter: String,
     /// Unix seconds.
     #[serde(alias = "start")]
     pub time_start: Option<u64>,
@@ -233,9 +235,16 @@ pub struct TopRequest {
     pub until: Option<u32>,
 }
 
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TopResponse {
+    /// The time that the counts cover. It leaves out the time before the first data.
     pub seconds: u32,
+    /// The Unix second at which they end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counted_until: Option<u32>,
+    /// The Unix second from which they may be too low, until their minute has closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provisional_since: Option<u32>,
     /// Busiest first.
     pub services: Vec<ServiceStats>,
     /// Caveats, such as that some requests may count twice, or that late ones may not count yet.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use metaflow_alerts::timestamp;
+use metaflow_api::common::PageRequest;
 use metaflow_terminal::escape_line;
 use tokio::time::Instant;
 
@@ -170,14 +171,11 @@ impl TimeRange {
         }
     }
 
-    /// A SQL condition. It leaves out the second at which the range ends, unless that is its only one.
-    pub(crate) fn condition(self, default: Duration) -> Result<String, Failure> {
+    /// It leaves out the second at which the range ends, unless that is its only one.
+    pub(crate) fn page(self, default: Duration, filter: String) -> Result<PageRequest, Failure> {
         let (start, end) = self.seconds(default)?;
-        Ok(match self.trailing(default) {
-            Some(length) => format!("time >= now() - {}", length.as_secs().min(u32::MAX.into())),
-            None if self.until.is_none() => format!("time >= {start}"),
-            None => format!("time >= {start} AND time < {}", end.max(start.saturating_add(1))),
-        })
+        let end = if self.until.is_some() { end.max(start.saturating_add(1)) } else { u32::MAX };
+        Ok(PageRequest { from: Some(start), to: Some(end), filter, ..PageRequest::default() })
     }
 
     /// For messages: "in the last 15m".

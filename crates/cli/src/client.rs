@@ -69,6 +69,9 @@ pub(crate) struct QueryResult {
     pub(crate) note: String,
     #[serde(skip)]
     pub(crate) partial: Option<Partial>,
+    /// The Unix second at which its counts end, if its range ends later.
+    #[serde(skip)]
+    pub(crate) counted_until: Option<u32>,
 }
 
 /// A result as JSON or YAML. As in the API, it has the key `partial` only if it lacks some regions.
@@ -89,6 +92,8 @@ struct Envelope {
     result: Option<QueryResult>,
     #[serde(rename = "partial")]
     partial: Option<Partial>,
+    #[serde(rename = "counted_until")]
+    counted_until: Option<u32>,
 }
 
 /// Warns on standard error that a result lacks some regions.
@@ -138,7 +143,7 @@ impl Client {
             let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
                 .map_err(|_| Failure::Usage("the token contains invalid characters".to_owned()))?;
             value.set_sensitive(true);
-            Ok(value)
+            Ok::<_, Failure>(value)
         });
         let member = member.as_ref().map(|member| {
             HeaderValue::from_str(member)
@@ -166,7 +171,8 @@ impl Client {
                 // The description starts with the same warning.
                 let warning = envelope.partial.as_ref().map_or("", |partial| &partial.message);
                 let note = envelope.description.trim_start_matches(warning).trim_start_matches("; ");
-                Ok(QueryResult { note: note.to_owned(), partial: envelope.partial, ..response })
+                let Envelope { partial, counted_until, .. } = envelope;
+                Ok(QueryResult { note: note.to_owned(), partial, counted_until, ..response })
             }
             _ => Err(failure(status, envelope.description)),
         }

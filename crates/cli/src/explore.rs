@@ -1,7 +1,6 @@
 //! The commands that read telemetry.
 
 pub(crate) mod diagnose;
-pub(crate) mod filter;
 pub(crate) mod incidents;
 mod languages;
 pub(crate) mod logs;

@@ -264,6 +264,12 @@ impl Failure {
     }
 }
 
+impl From<metaflow_query::filter::Problem> for Failure {
+    fn from(problem: metaflow_query::filter::Problem) -> Self {
+        Self::Usage(problem.to_string())
+    }
+}
+
 /// Prints the result of a subcommand that needs no node.
 pub fn print_local_result(result: anyhow::Result<String>) -> Result<(), Failure> {
     print(&result.map_err(|error| Failure::Usage(format!("{error:#}")))?)

@@ -10,7 +10,7 @@ use std::{
 };
 
 use metaflow_actors::runtime::{backoff::Backoff, demand::Demand};
-use metaflow_actors::store::{Error, Store, StoredSeries};
+use metaflow_actors::store::{Error, Store, StoredSeries, lookup};
 use metaflow_actors::writer::BeforeInsert;
 use metaflow_schema::tables::{
     SERIES,
@@ -90,7 +90,7 @@ impl Resolver {
         let (store, flush_names) = (self.store.clone(), Arc::clone(&self.flush_names));
         let found = self.look_up(&missing, async |keys| {
             flush_names().await.map_err(Error::Unknown)?;
-            store.tag_values(keys).await
+            lookup::tag_values(&store, keys).await
         });
         let found = found.await;
         self.names.extend(missing.into_iter().map(|key| (key, Arc::default())));
@@ -114,7 +114,8 @@ impl Resolver {
         let is_stale = |id: &u64| self.series.get(id).is_none_or(|it| it.fetched.elapsed() >= SERIES_TTL);
         let mut missing: Vec<u64> = ids.iter().copied().filter(is_stale).collect();
         while !missing.is_empty() {
-            let found = self.look_up(&missing, async |ids| store.series(ids, first, &columns).await).await;
+            let found =
+                self.look_up(&missing, async |ids| lookup::series(&store, ids, first, &columns).await).await;
             let tag_ids = |series: &StoredSeries| TagIds::new(series.ids.iter().copied());
             self.load_names(found.iter().flat_map(|series| tag_ids(series).keys())).await;
             for mut series in found {

@@ -7,13 +7,19 @@ mod erasure;
 
 use std::ops::Range;
 
+use metaflow_counting::sql::within;
 use metaflow_schema::{
     Table,
     enums::ObservationPoint,
     tables::{EXEMPLARS, L7_FLOW_LOG, SAMPLES, SERIES, SPANS, summaries::SUMMARIES},
 };
 
-use crate::{Error, Request, Selection, plan, rollup::within, selection::TimeRange};
+use crate::{
+    error::Error,
+    plan,
+    request::Request,
+    selection::{Selection, TimeRange},
+};
 pub use erasure::{ERASED, Erasure, SPAN_METRICS, SPAN_NAME_KEY};
 
 const DAY: u32 = 86_400;

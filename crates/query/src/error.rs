@@ -50,7 +50,12 @@ impl Error {
         })
     }
 
-    pub(crate) fn new(message: impl Into<String>) -> Self {
+    /// For an error in SQL that the user did not write.
+    pub fn unplaced(self) -> Self {
+        Self { position: Position::NONE, ..self }
+    }
+
+    pub fn new(message: impl Into<String>) -> Self {
         Self::at(Position::NONE, message)
     }
 

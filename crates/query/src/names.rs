@@ -3,9 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use metaflow_schema::{
+    ddl::{RESOURCES, SHARED_NAMES},
+    enums::{Kind, RESOURCE_KINDS_END},
+    names::DICTIONARY,
+    service::{ENVIRONMENT, NAMESPACE},
+};
+
 use crate::{
-    ROWS_MAX, ResultColumn, Statement,
+    column::ResultColumn,
+    deletion::ERASED,
     render::{SQL_BYTES_MAX, Sql, dictionary_entries, packed_ids, resources, text},
+    request::ROWS_MAX,
+    statement::Statement,
 };
 
 /// A `Kind` and an ID.
@@ -53,6 +63,21 @@ impl Names {
         // A key is its own name unless a resource replaces it.
         self.resources.get(key).map_or(&key.1, |(_, name)| name)
     }
+}
+
+/// A statement for a set of numbers that loses one whenever the name of a service, an endpoint, a cluster or
+/// a region may have changed. New resources only add to it.
+pub fn fingerprints() -> Statement {
+    let [pod, container, instance] = [Kind::Pod, Kind::Container, Kind::AppInstance].map(|kind| kind as u8);
+    let is_lasting = format!("kind < {RESOURCE_KINDS_END} AND kind NOT IN ({pod}, {container}, {instance})");
+    let sql = format!(
+        "SELECT * FROM (SELECT cityHash64(kind, key, name, apart, detail, attributes['{NAMESPACE}'], \
+         attributes['{ENVIRONMENT}']) FROM {RESOURCES} FINAL WHERE {is_lasting} \
+         UNION ALL SELECT sum(cityHash64(kind, name, resources > details)) FROM {SHARED_NAMES} FINAL \
+         WHERE {is_lasting} AND resources > 1 \
+         UNION ALL SELECT cityHash64(uniqExact(kind, id)) FROM {DICTIONARY} WHERE name = '{ERASED}')"
+    );
+    Statement::new(sql, ResultColumn::tags(&["fingerprint"]), ROWS_MAX)
 }
 
 /// As many statements as it takes to select these kinds with these values of a column.

@@ -11,14 +11,17 @@ mod attribute;
 mod bucket;
 mod budget;
 mod compute;
+mod context;
 mod counting;
 mod derived;
 mod end;
 mod failures;
 mod filter;
+mod keys;
 pub(crate) mod latest;
 pub(crate) mod listing;
 mod metric;
+mod needs;
 mod parts;
 mod peers;
 pub(crate) mod query;
@@ -33,50 +36,39 @@ mod value;
 use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric, rollup::Rollup};
 
 use budget::Budget;
-use filter::Subjects as _;
-use parts::Sources;
+use context::{Context, Sources};
+use counting::RawRows;
+use end::End;
+use filter::{Subjects as _, having};
+use needs::Needs;
+use parts::Rollups;
 use range::Range;
+use stored_counts::StoredCounts;
+use value::Columns;
 pub(crate) use value::is_text;
 
 use crate::{
-    ColumnKind, Error, Position, ROWS_MAX, Request, ResultColumn, Statement, StoreView,
     clock::Clock,
+    column::{ColumnKind, ResultColumn},
+    error::{Error, Position},
     render::{
         Registry, Sql,
-        counting::Side,
-        select::{self, Ordering, Output, Plan},
+        select::{self, Ordering, Plan},
     },
+    request::{ROWS_MAX, Request},
+    rollup::Freshness,
     selection::{Column, Order, Predicate, Selection},
+    statement::Statement,
+    view::StoreView,
 };
 
 /// Each pod costs a block of resources. In a longer list, it is cheaper to read the recent ones first.
 const LISTED_PODS_MAX: u64 = 300;
 
-/// State for planning one selection.
+/// Plans one selection on one table.
 struct Planner<'a> {
-    selection: &'a Selection,
-    family: &'static LogicalTable,
-    table: &'static Table,
-    /// Whether the query names the table with its interval.
-    is_interval_named: bool,
-    range: Range,
-    bucket_micros: Option<u64>,
-    clock: &'a Clock,
-    budget: &'a Budget,
-    registry: Registry,
-    /// Whether the selection aggregates rows rather than listing them.
-    grouped: bool,
-    /// Whether the selection or an outer query aggregates the rows.
-    is_aggregated: bool,
-    /// The side whose rows count, or `None` if all do.
-    preferred: Option<Side>,
-    /// See [`counting::names_servers`]. Only set together with `preferred`.
-    names_servers: bool,
-    sources: Sources,
-    is_distributed: bool,
-    needs: parts::Needs,
-    /// The result columns planned so far.
-    outputs: Vec<Output>,
+    context: &'a Context<'a>,
+    columns: Columns<'a>,
 }
 
 impl Selection {
@@ -157,10 +149,7 @@ fn plan(
         let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
         let plan_for = |preferred, names_servers, sources| {
             let budget = statement_budget.clone();
-            let mut registry = Registry::default();
-            registry.is_distributed = request.is_distributed;
-            registry.used_since = range.used_since(clock);
-            let planner = Planner {
+            let context = Context {
                 selection,
                 family: source.family,
                 table,
@@ -169,17 +158,15 @@ fn plan(
                 bucket_micros,
                 clock,
                 budget: &budget,
-                registry,
                 grouped: selection.is_grouped(),
                 is_aggregated: is_aggregated || selection.is_grouped(),
                 preferred,
                 names_servers,
                 sources,
                 is_distributed: request.is_distributed,
-                needs: parts::Needs::default(),
-                outputs: vec![],
             };
-            planner.plan(&filters).map(|(plan, notes)| (plan, budget, notes))
+            let planned = Planner::new(&context).plan(&filters);
+            planned.map(|(plan, notes)| (plan, budget, notes))
         };
         // The side depends on the columns that the query uses, which are only known after planning.
         let (mut plan, mut budget, mut notes) = plan_for(None, false, Sources::default())?;
@@ -211,7 +198,7 @@ fn plan(
         let days = clock.store.retention.table_days(plan.table).unwrap_or(0);
         notes.push(format!("only the last {days} days are included, because {REASON}"));
     } else {
-        notes.extend(expiry_notes(&plan, source.table.is_some(), range, clock));
+        notes.extend(expiry_notes(&plan, source.table.is_some(), range, clock, &budget));
     }
     failures::check(&plan, selection.table.position)?;
     record_range(&plan, range, clock, &budget);
@@ -228,12 +215,25 @@ fn record_range(plan: &Plan, range: Range, clock: &Clock, budget: &Budget) {
     budget.record_seconds(range.rows(1));
 }
 
-/// Notes on the rows at the start of a range that have expired.
-fn expiry_notes(plan: &Plan, is_interval_named: bool, range: Range, clock: &Clock) -> Vec<String> {
+/// Notes on the rows at the start of a range that have expired. If other tags would have given more, the
+/// note is a warning, which every language passes on.
+fn expiry_notes(
+    plan: &Plan,
+    is_interval_named: bool,
+    range: Range,
+    clock: &Clock,
+    budget: &Budget,
+) -> Vec<String> {
+    let is_raw = plan.registry.parts.is_empty();
+    if is_raw && let Some(warning) = range.raw_minutes_warning(plan.table, clock) {
+        budget.record_freshness(Freshness { warnings: [warning].into(), ..Freshness::default() });
+        return vec![];
+    }
     if is_interval_named && parts::reads_older_hours(plan, range, clock) {
         range.older_hours_notes(plan.table, clock).collect()
-    } else if is_interval_named || plan.table.interval != Some(60) || plan.registry.parts.is_empty() {
-        Vec::from_iter(range.expiry_note(plan.table, clock))
+    } else if is_interval_named || plan.table.interval != Some(60) || is_raw {
+        let table = if is_raw { plan.table } else { range::longest_kept(plan.table) };
+        Vec::from_iter(range.expiry_note(table, clock))
     } else {
         // Hourly rollups have what the minutes have lost.
         vec![]
@@ -247,37 +247,52 @@ pub(crate) fn star_metrics(family: &'static LogicalTable) -> impl Iterator<Item 
 }
 
 impl<'a> Planner<'a> {
+    fn new(context: &'a Context<'a>) -> Self {
+        let mut registry = Registry::default();
+        registry.is_distributed = context.is_distributed;
+        registry.used_since = context.range.used_since(context.clock);
+        Self { context, columns: Columns { context, registry, needs: Needs::default(), outputs: vec![] } }
+    }
+
+    fn end(&self) -> End {
+        End::of(self.context, &self.columns.needs)
+    }
+
     /// Also returns notes for the client.
     fn plan(mut self, filters: &[&Predicate]) -> Result<(Plan, Vec<String>), Error> {
-        let Selection { distinct, series_limit, limit, offset, .. } = *self.selection;
-        let conditions =
-            filters.iter().map(|filter| self.scope().condition(filter)).collect::<Result<Vec<_>, _>>()?;
+        let Selection { distinct, series_limit, limit, offset, .. } = *self.context.selection;
+        let conditions = filters
+            .iter()
+            .map(|filter| self.context.scope().condition(filter))
+            .collect::<Result<Vec<_>, _>>()?;
         let filter = (!conditions.is_empty()).then(|| Sql::all(conditions));
-        for column in &self.selection.columns {
-            let output = self.value(&column.value)?;
-            self.outputs.push(output);
+        for column in &self.context.selection.columns {
+            let output = self.columns.value(&column.value)?;
+            self.columns.outputs.push(output);
         }
-        let mut group = if self.grouped { Some(self.groups()?) } else { None };
-        let having = match (&self.selection.having, &mut group) {
-            (Some(predicate), Some(group)) => Some(self.having(predicate, group)?),
+        let mut group = if self.context.grouped { Some(self.groups()?) } else { None };
+        let having = match (&self.context.selection.having, &mut group) {
+            (Some(predicate), Some(group)) => Some(having::plan(&mut self.columns, predicate, group)?),
             _ => None,
         };
-        let fill = self.fill()?;
+        let fill = bucket::fill(self.context, self.end())?;
         // These run at a stage where only the result columns remain.
         let must_be_selected = fill.is_some() || series_limit.is_some() || distinct;
         // ClickHouse would take a constant for the position of a column.
-        let order = (self.selection.order_by.iter().filter(|order| !order.value.is_literal()))
+        let order = (self.context.selection.order_by.iter().filter(|order| !order.value.is_literal()))
             .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
             .collect::<Result<Vec<_>, _>>()?;
         self.check_order(&order)?;
-        self.needs.sorts_by_name = order.iter().any(|order| order.looked_up);
-        self.registry.may_have_many_pods = (self.grouped || limit > LISTED_PODS_MAX)
-            && self.named_servers(self.table, filter.as_ref()).is_none();
-        self.record_end();
+        self.columns.needs.sorts_by_name = order.iter().any(|order| order.looked_up);
+        self.columns.registry.may_have_many_pods = (self.context.grouped || limit > LISTED_PODS_MAX)
+            && peers::named_servers(self.context.table, filter.as_ref()).is_none();
+        self.end().record(self.context.budget);
         let filter = self.read_rows(filters, filter)?;
-        let span_note = self.finish_spans(filter.as_ref());
-        let rate_notes = self.rate_notes(filters);
-        let Self { family, table, registry, outputs, needs, .. } = self;
+        let Columns { context, mut registry, needs, outputs } = self.columns;
+        let span_note = spans::finish(context, &mut registry, filter.as_ref());
+        let rate_notes = rate::notes(context, &needs, filters);
+        context.budget.record_coverage(rate::coverage(context, &needs));
+        let Context { family, table, .. } = *context;
         let plan = Plan {
             distinct,
             table,
@@ -298,8 +313,10 @@ impl<'a> Planner<'a> {
 
     /// The other side is looked up for the rows within the limit, so the order must be known before that.
     fn check_order(&self, order: &[Ordering]) -> Result<(), Error> {
-        let mut orders = self.selection.order_by.iter().filter(|order| !order.value.is_literal()).zip(order);
-        match orders.find(|(_, order)| order.looked_up).filter(|_| self.registry.other_side.is_some()) {
+        let mut orders =
+            self.context.selection.order_by.iter().filter(|order| !order.value.is_literal()).zip(order);
+        match orders.find(|(_, order)| order.looked_up).filter(|_| self.columns.registry.other_side.is_some())
+        {
             Some((order, _)) => {
                 Err(Error::at(order.value.position, "a list with the other side cannot be sorted by this")
                     .hint("sort by a column of the listed row, such as start_time or response_duration"))
@@ -310,52 +327,45 @@ impl<'a> Planner<'a> {
 
     /// Decides where the rows come from, and returns the filter for the planned table if that is read.
     fn read_rows(&mut self, filters: &[&Predicate], filter: Option<Sql>) -> Result<Option<Sql>, Error> {
-        if self.preferred.is_some() && Rollup::of(self.table).is_some() || self.only_counts() {
+        let (context, end) = (self.context, self.end());
+        let Columns { registry, needs, .. } = &mut self.columns;
+        let mut counts = StoredCounts { context, registry, end };
+        if context.preferred.is_some() && Rollup::of(context.table).is_some() || counts.suffice() {
             let mut terms = vec![];
-            filters.iter().for_each(|filter| range::other_terms(filter, self.clock, &mut terms));
+            filters.iter().for_each(|filter| range::other_terms(filter, context.clock, &mut terms));
             // These are compiled for the second time, and must not be charged twice.
-            let budget = self.budget.uncharged();
-            let mut scope = filter::Scope { budget: &budget, ..self.scope() };
+            let budget = context.budget.uncharged();
+            let mut scope = filter::Scope { budget: &budget, ..context.scope() };
             let terms = terms.into_iter().map(|term| scope.condition(term)).collect::<Result<Vec<_>, _>>()?;
             // A part's filter is in a subquery, where `arrayJoin` would not share its rows with the keys'.
             let mut repeats_rows = false;
             for term in &terms {
                 term.walk(&mut |part| repeats_rows |= matches!(part, Sql::Call("arrayJoin", _)));
             }
-            if !repeats_rows && (self.read_rollups(&terms) || self.read_stored_counts(&terms)) {
+            if !repeats_rows && (counts.read(&terms) || Rollups { context, registry, needs }.read(&terms)) {
                 return Ok(None);
             }
         }
-        if self.table.is_rollup() {
+        if context.table.is_rollup() {
             return Ok(filter);
         }
-        let seconds = self.range.rows(self.table.interval.unwrap_or(1).into());
-        let (filter, peers) = self.raw_rows(self.table, (self.range, seconds), filter);
-        self.registry.peers = peers;
+        let seconds = context.range.rows(context.table.interval.unwrap_or(1).into());
+        let (filter, peers) =
+            RawRows { context, registry, needs }.select(context.table, (context.range, seconds), filter);
+        registry.peers = peers;
         Ok(filter)
-    }
-
-    /// The name resolution context for row filters.
-    fn scope(&self) -> filter::Scope<'a> {
-        filter::Scope {
-            family: self.family,
-            columns: &self.selection.columns,
-            clock: self.clock,
-            budget: self.budget,
-            used_since: self.registry.used_since,
-        }
     }
 
     /// Compiles the group keys and checks that they determine every non-aggregate result column.
     fn groups(&mut self) -> Result<Vec<Sql>, Error> {
         let mut group: Vec<Sql> = vec![];
-        for expr in &self.selection.group_by {
-            let output = self.value(expr)?;
+        for expr in &self.context.selection.group_by {
+            let output = self.columns.value(expr)?;
             if output.sql.has_aggregate()
                 || (output.kind == ColumnKind::Metric && output.sql.keys().is_empty())
             {
                 return Err(Error::at(expr.position, "GROUP BY cannot use aggregates or constants")
-                    .hint(format!("SHOW TAGS FROM {} lists the tags", self.family.name)));
+                    .hint(format!("SHOW TAGS FROM {} lists the tags", self.context.family.name)));
             }
             // A key determines its display value; only looked-up names can merge groups.
             let parts = if output.looked_up { vec![output.sql] } else { output.sql.keys() };
@@ -365,7 +375,9 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        for (Column { name, value }, output) in self.selection.columns.iter().zip(&self.outputs) {
+        for (Column { name, value }, output) in
+            self.context.selection.columns.iter().zip(&self.columns.outputs)
+        {
             if !is_determined_by(&output.sql, &group) {
                 return Err(Error::at(value.position, format!("{name} is selected but not in GROUP BY"))
                     .hint(format!("add it to GROUP BY, or use Any({name})")));
@@ -380,11 +392,11 @@ impl<'a> Planner<'a> {
         group: Option<&[Sql]>,
         must_be_selected: bool,
     ) -> Result<Ordering, Error> {
-        let (value, at) = (self.value(&order.value)?, order.value.position);
+        let (value, at) = (self.columns.value(&order.value)?, order.value.position);
         if group.is_some_and(|group| !is_determined_by(&value.sql, group)) {
             return Err(Error::at(at, "ORDER BY expression is not in GROUP BY").hint("add it to GROUP BY"));
         }
-        let output = self.outputs.iter().position(|output| output.sql == value.sql);
+        let output = self.columns.outputs.iter().position(|output| output.sql == value.sql);
         if must_be_selected && output.is_none() {
             return Err(Error::at(at, "ORDER BY expression is not selected").hint(
                 "add it to SELECT: with DISTINCT, SLIMIT or filled buckets, only selected columns can be \

@@ -3,10 +3,8 @@
 //! Only a [`Selection`] reads a table, so tag filters, counting and regions work the same at any depth. The
 //! other forms compute on the results of selections, whose tags are already names.
 
+pub(crate) use crate::render::{derived::Join, select::UNLIMITED};
 use crate::selection::{Column, Expr, Literal, Predicate, Selection, call::Sort};
-
-/// The limit of a query that has none.
-pub(crate) const UNLIMITED: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(crate) enum Query {
@@ -39,17 +37,6 @@ pub(crate) struct Source {
     /// How it is joined to the sources before it. The first has [`Join::Cross`].
     pub(crate) join: Join,
     pub(crate) on: Option<Predicate>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Join {
-    Cross,
-    Inner,
-    Left,
-    Right,
-    Full,
-    Semi,
-    Anti,
 }
 
 /// Adds rows for the missing values of a sort key.

@@ -11,7 +11,7 @@ pub(crate) mod listing;
 mod lookups;
 pub(crate) mod other_side;
 pub(crate) mod parts;
-pub(crate) mod peers;
+
 mod regexes;
 mod registry;
 pub(crate) mod select;
@@ -21,6 +21,7 @@ mod tests;
 
 use std::fmt::Write as _;
 
+use metaflow_counting::rules;
 use metaflow_schema::{Table, epochs::UsedSince};
 
 pub(crate) use lookups::{
@@ -43,7 +44,7 @@ const PACKED_IDS_MIN: usize = 100;
 pub(crate) enum Sql {
     /// A column from the catalog.
     Column(&'static str),
-    /// An expression on a row's stored tags, without those of [`peers`].
+    /// An expression on a row's stored tags, without those of [`rules::peers`].
     Stored(Box<Sql>),
     /// The result of a subquery that the statement evaluates once, by its index in [`with_constants`].
     Constant(usize),
@@ -89,7 +90,7 @@ pub(crate) enum Sql {
     /// The side that observed a row.
     Side,
     /// Whether a row is the observation that counts.
-    Counts(Box<counting::Counting>),
+    Counts(Box<counting::Counts>),
     Tuple(Vec<Sql>),
     Array(Vec<Sql>),
     Lambda(&'static [&'static str], Box<Sql>),
@@ -378,7 +379,7 @@ impl<'a> Writer<'a> {
             Sql::AttributeOfRow { kind, id, is_kind, value, since } => {
                 self.attribute_of_row(kind, id, is_kind, value, *since);
             }
-            Sql::Side => self.out.push_str(&counting::side()),
+            Sql::Side => self.out.push_str(&rules::side()),
             Sql::Counts(counting) => self.counts(counting),
             Sql::Tuple(parts) => self.bracketed("(", parts, ")"),
             Sql::Array(parts) => self.bracketed("[", parts, "]"),

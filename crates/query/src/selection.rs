@@ -14,7 +14,7 @@ pub use call::Call;
 pub use expr::{Aggregate, Arithmetic, Expr, ExprKind, Literal, Name, Scalar, field, span_row_id};
 pub use predicate::{Operator, Predicate, Relation};
 
-use crate::ROWS_DEFAULT;
+use crate::request::ROWS_DEFAULT;
 
 /// A query over one table. It aggregates if it has group keys, aggregates or `having`, and otherwise lists
 /// rows.

@@ -18,15 +18,22 @@ mod tokens;
 use sqlparser::tokenizer::{Location, Span};
 
 use crate::{
-    Compiled, Error, Limits, Options, Position, ROWS_DEFAULT, Request, ResultColumn, StoreView, Value,
     clock::Clock,
+    column::{ResultColumn, Value},
+    error::{Error, Position},
     plan::{latest, query::Composer, range},
     relation::Query,
     render::derived,
+    request::{Options, ROWS_DEFAULT, Request},
     selection::Selection,
+    statement::{Compiled, Limits},
+    view::StoreView,
 };
 use lower::Context;
 use statement::{Explain, Statement};
+
+/// Maximum length of SQL, as of the other languages. A list of 25,000 pods fits.
+pub const QUERY_BYTES_MAX: usize = crate::language::TEXT_BYTES_MAX;
 
 /// Compiles one SQL statement, for a store with the default retention and no rollups.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
@@ -56,7 +63,7 @@ pub fn compile_list(
     request: &Request<'_>,
     store: StoreView,
     change: impl FnOnce(Selection) -> Selection,
-) -> Result<crate::Statement, Error> {
+) -> Result<crate::statement::Statement, Error> {
     let no_list = || Error::new(format!("expected a SELECT from {family} without aggregates or joins"));
     let Statement::Query { query, explain: None, series_limits } = statement::parse(sql)? else {
         return Err(no_list());
@@ -93,7 +100,7 @@ fn compile_statement(sql: &str, request: &Request<'_>, clock: &Clock) -> Result<
                 Query::Table(selection) if explain.is_none() => latest::narrow(selection, request, clock),
                 _ => None,
             };
-            explained(crate::Statement { narrowed, ..composer.statement(query, rows)? }, explain)
+            explained(crate::statement::Statement { narrowed, ..composer.statement(query, rows)? }, explain)
         }
         Statement::Show(show) => show::compile(&show, request, clock)?,
     };
@@ -103,7 +110,7 @@ fn compile_statement(sql: &str, request: &Request<'_>, clock: &Clock) -> Result<
     })
 }
 
-fn explained(statement: crate::Statement, explain: Option<Explain>) -> Compiled {
+fn explained(statement: crate::statement::Statement, explain: Option<Explain>) -> Compiled {
     let columns = ResultColumn::tags(&["explain"]);
     match explain {
         None => Compiled::Select(statement),
@@ -114,7 +121,7 @@ fn explained(statement: crate::Statement, explain: Option<Explain>) -> Compiled 
             let (sql, limits) =
                 (derived::explain(&statement.sql), Limits { rows: ROWS_DEFAULT, ..statement.limits });
             let notes = [&statement.reads[..], &statement.notes].concat();
-            Compiled::Select(crate::Statement { sql, columns, limits, notes, ..statement })
+            Compiled::Select(crate::statement::Statement { sql, columns, limits, notes, ..statement })
         }
     }
 }

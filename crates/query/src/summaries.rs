@@ -5,13 +5,14 @@
 
 use std::ops::Range;
 
+use metaflow_counting::sql::table_name;
 use metaflow_schema::tables::{
     SAMPLES,
     summaries::{DAYS, SUMMARIES},
     telemetry::STALE_MARKER_BITS,
 };
 
-use crate::{ROWS_MAX, Statement, rollup::table_name};
+use crate::{request::ROWS_MAX, statement::Statement};
 
 pub const INTERVAL_MS: i64 = 300_000;
 

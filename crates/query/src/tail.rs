@@ -12,8 +12,9 @@ use metaflow_schema::{
 };
 
 use crate::{
-    Error, ROWS_MAX, Selection,
-    selection::{Aggregate, Operator, Predicate, TimeRange, field},
+    error::Error,
+    request::ROWS_MAX,
+    selection::{Aggregate, Operator, Predicate, Selection, TimeRange, field},
 };
 
 /// How long after the time in its ID an insert may become visible. Writers wait 150 s for one at most.

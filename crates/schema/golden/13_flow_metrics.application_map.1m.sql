@@ -107,6 +107,6 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`application_map.1m`
 ENGINE = MergeTree
 PARTITION BY toStartOfDay(time)
 ORDER BY (toStartOfFifteenMinutes(time), auto_service_type_1, auto_service_id_1, auto_service_type_0, auto_service_id_0, l7_protocol, server_key, client_key, observation_point, time)
-TTL toDateTime(time) + INTERVAL 30 DAY
+TTL toDateTime(time) + INTERVAL 3 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Request metrics by client and service, per minute.';

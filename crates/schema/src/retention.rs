@@ -3,7 +3,7 @@
 use crate::tables::{
     APPLICATION_MAP_1M, APPLICATION_MAP_1S, DEVICE, IN_PROCESS, L4_FLOW_LOG, L7_FLOW_LOG, LOGS,
     PROCESS_EVENT, SAMPLES, Table,
-    rollup::{APPLICATION_1H, DEPARTURES, MANIFEST},
+    rollup::{APPLICATION_1H, APPLICATION_1M, DEPARTURES, MANIFEST},
 };
 
 /// Ten years, which keeps expiry times far from the end of ClickHouse's `DateTime`.
@@ -18,6 +18,9 @@ pub enum Signal {
     Requests,
     Flows,
     SecondMetrics,
+    /// The agents' per-minute rows. With varied traffic, they are nearly as many as the per-second ones.
+    RawMinuteMetrics,
+    /// The rollups of minutes, and the metrics of spans.
     MinuteMetrics,
     HourMetrics,
     Profiles,
@@ -29,10 +32,11 @@ pub enum Signal {
 }
 
 impl Signal {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Requests,
         Self::Flows,
         Self::SecondMetrics,
+        Self::RawMinuteMetrics,
         Self::MinuteMetrics,
         Self::HourMetrics,
         Self::Profiles,
@@ -48,6 +52,7 @@ impl Signal {
             ("flow_log", "l7_flow_log", _) | ("telemetry", "spans", _) => Self::Requests,
             ("flow_log", ..) => Self::Flows,
             ("flow_metrics", _, Some(1)) => Self::SecondMetrics,
+            ("flow_metrics", "application_map" | "network_map", Some(60)) => Self::RawMinuteMetrics,
             ("flow_metrics" | "rollup", _, Some(60)) | ("rollup", "departures", _) => Self::MinuteMetrics,
             ("rollup", _, Some(_)) | ("rollup", "manifest", _) => Self::HourMetrics,
             ("profile", ..) => Self::Profiles,
@@ -64,6 +69,14 @@ impl Signal {
         self.declaration().0
     }
 
+    /// The signal that had its tables in earlier releases, whose setting counts where it has none.
+    pub const fn predecessor(self) -> Option<Self> {
+        match self {
+            Self::RawMinuteMetrics => Some(Self::MinuteMetrics),
+            _ => None,
+        }
+    }
+
     const fn default_days(self) -> u32 {
         self.declaration().1.ttl_days.expect("the tables of a signal expire")
     }
@@ -73,7 +86,8 @@ impl Signal {
             Self::Requests => ("requests", &L7_FLOW_LOG),
             Self::Flows => ("flows", &L4_FLOW_LOG),
             Self::SecondMetrics => ("second_metrics", &APPLICATION_MAP_1S),
-            Self::MinuteMetrics => ("minute_metrics", &APPLICATION_MAP_1M),
+            Self::RawMinuteMetrics => ("raw_minute_metrics", &APPLICATION_MAP_1M),
+            Self::MinuteMetrics => ("minute_metrics", &APPLICATION_1M),
             Self::HourMetrics => ("hour_metrics", &APPLICATION_1H),
             Self::Profiles => ("profiles", &IN_PROCESS),
             Self::Events => ("events", &PROCESS_EVENT),

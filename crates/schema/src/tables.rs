@@ -473,9 +473,9 @@ const APPLICATION_MAP: Table = Table {
     ..NETWORK_MAP
 };
 
-/// The per-minute variant of a metric table, retained for a month.
+/// The per-minute variant of a metric table.
 const fn per_minute(table: Table, number: u32, name: &'static str, doc: &'static str) -> Table {
-    let (interval, ttl_days) = (Some(60), Some(30));
+    let (interval, ttl_days) = (Some(60), Some(3));
     Table {
         name,
         doc,

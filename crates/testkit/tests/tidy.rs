@@ -6,8 +6,10 @@
 #[path = "tidy/layers.rs"]
 mod layers;
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// Split longer files: `name.rs` becomes `name.rs` + `name/`.
 const FILE_LINES_MAX: usize = 600;
@@ -25,7 +27,7 @@ const GENERATED: [&str; 5] = ["docs/reference.md", "docs/reference/", "openapi.d
 /// Crates for external systems, the directories that may use them, and whether use is limited to one file.
 const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("rocksdb", &["actors/src/"], true),
-    ("clickhouse", &["actors/src/"], true),
+    ("clickhouse", &["actors/src/store/client.rs", "crates/counting/src/store.rs"], false),
     ("chitchat", &["node/src/"], true),
     ("libloading", &["crates/engine/src/"], true),
     ("consistent_hash", &["crates/placement/src/"], true),
@@ -78,6 +80,10 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
 /// Code without I/O, which takes time, bytes and names as arguments.
 const PURE: &[&str] = &[
     "crates/alerts/src/",
+    "crates/counting/src/choice",
+    "crates/counting/src/rules",
+    "crates/counting/src/sums",
+    "crates/counting/src/view",
     "crates/intake/src/",
     "crates/logql/src/",
     "crates/otlp/src/",
@@ -92,6 +98,7 @@ const PURE: &[&str] = &[
     "crates/intake-formats/src/",
     "crates/traceql/src/",
     "crates/diagnosis/src/",
+    "crates/explorer/src/",
     "agent/src/network/flow",
     "agent/src/network/packet",
     "agent/src/ebpf/correlation",

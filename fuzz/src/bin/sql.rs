@@ -1,7 +1,8 @@
-//! Fuzzes the SQL compiler. Both the statement and the error message must be produced without a panic.
+//! Fuzzes the SQL compiler and the filter parser. Neither a statement nor an error message may panic.
 
 #![no_main]
 
+use metaflow_query::filter::{Filter, Scope};
 use metaflow_query::{Export, Format, Request, StoreView, compile};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
@@ -15,6 +16,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         assert!(!error.to_string().is_empty());
     }
     let text = String::from_utf8_lossy(input);
+    let (filter, _) = Filter::parse_leniently(&text, Scope::Spans);
+    drop(filter.predicate("spans"));
     let (sql, value) = text.split_once('\0').unwrap_or((&text, ""));
     let (sql, parameters) = (sql.to_owned(), vec![("a".to_owned(), value.to_owned())]);
     let export = Export { sql, database: None, timezone: None, format: Format::CSV, parameters };

@@ -7,19 +7,18 @@ use std::{sync::Arc, time::Duration};
 
 use metaflow_actors::store::regions::MissingShards;
 use metaflow_alerts::notification::{INCIDENT_LABEL, service};
-use metaflow_api::alerts::AlertState;
-use metaflow_api::diagnosis::State;
-use metaflow_api::incidents::Deployment;
+use metaflow_api::{alerts::AlertState, diagnosis::State, incidents::Deployment};
 use metaflow_diagnosis::{Detector, Round, incident};
 use metaflow_query::rollup::{Freshness, Progress};
 use metaflow_quota::Principal;
 use tokio::time::{Instant, sleep};
 
-use super::late::LateRounds;
-use super::outage::{CATCH_UP_SECONDS_MAX, Outage};
-use super::{Context, Source, TICK, gaps};
-use crate::clock;
-use crate::history::History;
+use super::{
+    Context, Source, TICK, gaps,
+    late::LateRounds,
+    outage::{CATCH_UP_SECONDS_MAX, Outage},
+};
+use crate::{clock, history::History};
 
 /// What placement assigns to a node.
 pub(super) const ID: &str = "builtin-detector";
@@ -60,7 +59,7 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
         }
         let (now, started) = (clock::seconds(), Instant::now());
         let mut outcome = Box::pin(examine(&ctx, &mut detector, now)).await;
-        let store_progress = ctx.inspector.components.get().and_then(|it| it.store.known_rollup_progress());
+        let store_progress = ctx.inspector.components.get().and_then(|it| it.store.known_view().rollups);
         if (outage.is_catching_up(!outcome.as_ref().is_ok_and(|it| it.gaps.is_empty()), now)
             || may_follow_outage(store_progress, owned_since, now))
             && let Ok(Outcome { gaps, .. }) = &mut outcome
@@ -107,7 +106,7 @@ async fn examine<S: Source>(ctx: &Context<S>, detector: &mut Detector, now: u32)
     });
     round.diagnosis.notes.extend(querier.freshness().warnings);
     // Only a note: raw rows stand in, and a job that keeps failing must not keep all incidents open.
-    let lag = store.known_rollup_progress().and_then(|it| it.lag_seconds(now));
+    let lag = store.known_view().rollups.and_then(|it| it.lag_seconds(now));
     round.diagnosis.notes.extend(lag.map(|_| "counts may be too low: the rollups are behind".to_owned()));
     let reasons = Some(reasons().await).filter(|it| !it.is_empty()).unwrap_or(reasons_before);
     let gaps = reasons.iter().map(|reason| format!("no incident ends while {reason}")).collect();

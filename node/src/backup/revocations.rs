@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use metaflow_actors::metadata::records::{Records, Topic, settings};
-use metaflow_actors::store::{self, BackupLocation, Store};
+use metaflow_actors::store::{self, BackupLocation, Store, backup};
 use tokio::task::spawn_blocking;
 
 use super::explain;
@@ -71,7 +71,7 @@ pub(crate) async fn save(store: &Store, records: &Records) -> anyhow::Result<()>
 
 /// Uses the servers that a backup would use.
 async fn set_mark(store: &Store, name: &str) -> Result<(), store::Error> {
-    for (shard, server) in store.backup_servers()? {
+    for (shard, server) in backup::backup_servers(store)? {
         BackupLocation::find(server, &shard).await?.set_mark(name).await?;
     }
     Ok(())

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
-use metaflow_actors::local_state::{Changes, ColumnFamily, Disk, Durability};
-use metaflow_actors::metadata::records::Reach;
-use metaflow_actors::store::StateTable;
+use metaflow_actors::{
+    local_state::{Changes, ColumnFamily, Disk, Durability},
+    metadata::records::Reach,
+    store::StateTable,
+};
+use metaflow_schema::retention::Signal;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
@@ -41,6 +44,14 @@ pub(crate) struct Manifest {
     pub(crate) shards: Vec<u32>,
     /// The rows that follow. Only the node's own shard has any.
     pub(crate) pages: u32,
+}
+
+impl Manifest {
+    /// For how long the store kept a signal, or 0 if that is unknown.
+    pub(crate) fn days(&self, signal: Signal) -> u32 {
+        let mut signals = [signal].into_iter().chain(signal.predecessor());
+        signals.find_map(|signal| self.retention_days.get(signal.name()).copied()).unwrap_or(0)
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

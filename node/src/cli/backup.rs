@@ -3,16 +3,20 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
-use metaflow_api::admin::{self, BackupRequest, BackupState};
-use metaflow_api::endpoints as v1;
+use metaflow_api::{
+    admin::{self, BackupRequest, BackupState},
+    endpoints as v1,
+};
 use metaflow_cli::{Client, Failure, aligned, print, print_local_result};
 use metaflow_schema::retention::Signal;
 use reqwest::Method;
 
-use crate::backup::{Name, revocations::Withheld};
-use crate::clock;
-use crate::config::{self, Config, Size};
-use crate::server::restore::{self, Restored};
+use crate::{
+    backup::{Name, revocations::Withheld},
+    clock,
+    config::{self, Config, Size},
+    server::restore::{self, Restored},
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -113,7 +117,7 @@ fn report(
     }
     let age_days = clock::seconds().saturating_sub(manifest.created) / 86_400;
     let expires = |signal: &Signal| {
-        let before = manifest.retention_days.get(signal.name()).copied().unwrap_or(0);
+        let before = manifest.days(*signal);
         manifest.has_rows && config.retention.days.days(*signal) < before + age_days
     };
     let expiring: Vec<_> = Signal::ALL.into_iter().filter(expires).map(Signal::name).collect();

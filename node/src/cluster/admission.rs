@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use metaflow_actors::metadata::dictionary::{ClaimStore as _, NodeId};
-use metaflow_actors::store::{self, Removals, Store};
+use metaflow_actors::store::{self, Removals, Store, ranges, removals};
 use metaflow_join::authority::{Authority, read, read_certificates};
 use metaflow_join::protocol::{Needs, Node, NodeSettings};
 
@@ -88,7 +88,7 @@ pub(crate) async fn claim_ids(
     needs: Needs,
 ) -> Result<Option<Range<u16>>, store::Error> {
     let count = if needs == Needs::IdBlock { ((last + 1 - first) / BLOCK_DIVISOR).max(2) } else { 1 };
-    let (claims, _guard) = (store.node_id_claims(), CLAIMING.lock().await);
+    let (claims, _guard) = (ranges::node_id_claims(store), CLAIMING.lock().await);
     // A server that is behind may lack earlier claims.
     store.complete_server()?;
     let claims_on = async |ids: Range<u16>| claims.holders(ids.start.into()..ids.end.into()).await;
@@ -124,9 +124,9 @@ pub(crate) async fn claim_ids(
 /// Whether an operator has given this ID to a node by hand, or removed it. One that only ever ran in another
 /// shard is refused when the new node starts.
 async fn is_configured(store: &Store, view: &View, id: u16) -> Result<bool, store::Error> {
-    let is_known = view.member(id).is_some() || store.removals(Removals::new()).contains_key(&id);
+    let is_known = view.member(id).is_some() || removals::removals(store, Removals::new()).contains_key(&id);
     match NodeId::new(id) {
-        Some(node) if !is_known => Ok(store.id_ranges(node).highest().await?.is_some()),
+        Some(node) if !is_known => Ok(ranges::id_ranges(store, node).highest().await?.is_some()),
         _ => Ok(true),
     }
 }

@@ -96,14 +96,15 @@ fn matches_names(filter: &LiveFilter, call: &Call) -> bool {
     is(&filter.to, &call.server, &call.server_address) && is(&filter.from, &call.client, &call.client_address)
 }
 
+/// The serving node applies the terms to the merged stream.
 pub(crate) fn filter_to_wire(filter: &LiveFilter) -> ObserveRequest {
-    let LiveFilter { to, from, protocol, status, agent } = filter.clone();
+    let LiveFilter { to, from, protocol, status, agent, filter: _, lenient: _ } = filter.clone();
     ObserveRequest { to, from, protocol, status, agent }
 }
 
 pub(crate) fn filter_from_wire(request: ObserveRequest) -> LiveFilter {
     let ObserveRequest { to, from, protocol, status, agent } = request;
-    LiveFilter { to, from, protocol, status, agent }
+    LiveFilter { to, from, protocol, status, agent, filter: None, lenient: None }
 }
 
 impl Fleet {

@@ -9,7 +9,7 @@ use metaflow_actors::metadata::records::{
     Record, Records,
     settings::{self, SettingsMap, Write},
 };
-use metaflow_actors::store::{Removal, Removals, Store};
+use metaflow_actors::store::{Removal, Removals, Store, removals};
 use tokio::time::timeout;
 
 use super::membership::Membership;
@@ -31,7 +31,7 @@ pub(crate) fn follow(
         let mut was_failing = false;
         while !matches!(timeout(CHECK_INTERVAL, settings.changed()).await, Ok(Err(_))) {
             let removals = apply(&settings.borrow_and_update(), &store, &membership);
-            let error = store.record_removals(&removals).await.err();
+            let error = removals::record_removals(&store, &removals).await.err();
             if let Some(error) = error.as_ref().filter(|_| !was_failing) {
                 tracing::warn!(%error, "failed to record a node's removal in the store, retrying");
             }
@@ -49,7 +49,7 @@ pub(crate) fn apply(settings: &SettingsMap, store: &Store, membership: &Membersh
 
 /// All decisions that this node knows of.
 pub(crate) fn known(settings: &SettingsMap, store: &Store) -> Removals {
-    store.removals(from_settings(settings))
+    removals::removals(store, from_settings(settings))
 }
 
 /// Removes or readmits a node. Blocks until that is durable, and returns the records for the other nodes.

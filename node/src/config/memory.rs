@@ -1,7 +1,7 @@
 //! The process-wide memory budget and how it is divided.
 //!
 //! It excludes embedded ClickHouse, which is a separate process with its own limits, and query results, which
-//! take at most 64 MiB per running query.
+//! take at most 64 MiB per running query. The cache of pages may take a quarter of the budget on top of it.
 
 use anyhow::ensure;
 use metaflow_intake_formats::Limits;

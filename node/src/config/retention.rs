@@ -40,7 +40,8 @@ impl TryFrom<Section> for Retention {
 
     fn try_from(Section { keep_free, signals }: Section) -> anyhow::Result<Self> {
         let mut days = retention::Retention::default();
-        let unset = Signal::ALL.into_iter().filter(|signal| !signals.contains_key(signal.name())).collect();
+        let unset: Vec<_> =
+            Signal::ALL.into_iter().filter(|signal| !signals.contains_key(signal.name())).collect();
         for (name, duration) in signals {
             let signal = Signal::ALL.into_iter().find(|signal| signal.name() == name).with_context(|| {
                 let names = Signal::ALL.map(Signal::name).join(", ");
@@ -54,9 +55,16 @@ impl TryFrom<Section> for Retention {
             );
             days = days.with(signal, whole);
         }
-        for [finer, coarser] in
-            [[Signal::SecondMetrics, Signal::MinuteMetrics], [Signal::MinuteMetrics, Signal::HourMetrics]]
-        {
+        if unset.contains(&Signal::RawMinuteMetrics) {
+            let raw = days.days(Signal::RawMinuteMetrics).min(days.days(Signal::MinuteMetrics));
+            days = days.with(Signal::RawMinuteMetrics, raw.max(days.days(Signal::SecondMetrics)));
+        }
+        for [finer, coarser] in [
+            [Signal::SecondMetrics, Signal::MinuteMetrics],
+            [Signal::SecondMetrics, Signal::RawMinuteMetrics],
+            [Signal::RawMinuteMetrics, Signal::MinuteMetrics],
+            [Signal::MinuteMetrics, Signal::HourMetrics],
+        ] {
             ensure!(
                 days.days(finer) <= days.days(coarser),
                 "retention.{} must not be shorter than retention.{}, because it serves older time ranges",

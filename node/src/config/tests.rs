@@ -118,6 +118,7 @@ fn errors_name_the_invalid_limit_or_store_key() {
         ("retention.logs = '12h'", "retention.logs"),
         ("retention.logs = '11y'", "retention.logs"),
         ("retention.minute_metrics = '2y'", "retention.hour_metrics"),
+        ("retention.raw_minute_metrics = '31d'", "retention.minute_metrics"),
         ("logging.level = 'loud'", "loud"),
         ("store.mode = 'paper'", "paper"),
         ("store.mode = 'embedded'\nstore.urls = []", "urls"),

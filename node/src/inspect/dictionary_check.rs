@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use metaflow_actors::metadata::dictionary::{Dictionary, Digest, NodeId};
 use metaflow_actors::metadata::placement::{PARTITIONS, PartitionId};
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, regions::across_whole_region};
 use metaflow_api::dictionary::{
     Comparison, Findings, NodeVerification, StoreVerification, Verification, VerifyParams,
 };
@@ -157,7 +157,7 @@ async fn rows(store: &Store, after: (u8, u32), upto: (u8, u32)) -> Result<Stored
 }
 
 async fn read_region(store: &Store, sql: &str) -> Result<Vec<Vec<String>>, InspectError> {
-    let rows = async { store.rows(&store.across_whole_region(sql)?).await };
+    let rows = async { store.rows(&across_whole_region(store, sql)?).await };
     rows.await.map_err(|error| InspectError::Unavailable(error.to_string()))
 }
 

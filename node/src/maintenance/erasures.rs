@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metaflow_actors::controller::Controller;
 use metaflow_actors::metadata::dictionary::{Dictionary, erased_ids};
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, erasure};
 use tokio::time::{sleep, timeout};
 
 /// A value is back for this long at most, after a restore or if an insert of it was under way.
@@ -15,14 +15,14 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Runs until aborted.
 pub(crate) async fn follow(dictionary: Dictionary, controller: Controller, store: Store) {
     let mut settings = dictionary.records().settings();
-    let mut deletions = store.watch_deletions();
+    let mut deletions = erasure::watch_deletions(&store);
     loop {
         let ids = erased_ids(&settings.borrow_and_update());
         let apply = async {
             let (dictionary, own) = (dictionary.clone(), ids.clone());
             tokio::task::spawn_blocking(move || dictionary.forget(&own)).await??;
             controller.renew_erased_ids();
-            anyhow::Ok(store.keep_erased(&ids).await?)
+            anyhow::Ok(erasure::keep_erased(&store, &ids).await?)
         };
         if let Err(error) = apply.await {
             tracing::warn!(error = format!("{error:#}"), "failed to erase tag values, retrying");

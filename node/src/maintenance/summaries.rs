@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use metaflow_actors::store::rollup::summarize_samples;
 use tokio::time::{Instant, sleep};
 
 use super::{Maintenance, Step};
@@ -20,7 +21,7 @@ impl Maintenance {
             let now = self.store.clock().seconds().unwrap_or_else(clock::seconds);
             let (started, mut was_due) = (Instant::now(), Ok(false));
             if owns(now - now % 3_600) {
-                was_due = self.store.summarize_samples(now, self.config.days).await;
+                was_due = summarize_samples(&self.store, now, self.config.days).await;
             }
             let pause = started.elapsed() * PAUSE_FACTOR;
             let pause = if matches!(was_due, Ok(true)) { pause } else { pause.max(CHECK_INTERVAL) };

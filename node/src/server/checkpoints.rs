@@ -4,7 +4,7 @@
 use std::{fs, io};
 
 use anyhow::Context as _;
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, checkpoints};
 use tokio::task::spawn_blocking;
 
 use super::data_dir::DataDir;
@@ -16,8 +16,7 @@ pub(super) fn load(dir: &DataDir, store: &Store) -> anyhow::Result<impl Future<O
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         text => {
             let text = text.with_context(|| format!("failed to read {}", file.display()))?;
-            store
-                .load_checkpoints(&text)
+            checkpoints::load_checkpoints(&store, &text)
                 .with_context(|| format!("{} is damaged: delete it", file.display()))?;
         }
     }
@@ -31,5 +30,5 @@ pub(super) fn load(dir: &DataDir, store: &Store) -> anyhow::Result<impl Future<O
             }
         }
     };
-    Ok(async move { store.keep_checkpoints(save).await })
+    Ok(async move { checkpoints::keep_checkpoints(&store, save).await })
 }

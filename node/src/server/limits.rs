@@ -2,7 +2,7 @@
 
 use metaflow_actors::{
     local_state::Disk,
-    store::{PING_TIMEOUT, Store},
+    store::{PING_TIMEOUT, Store, space},
 };
 use tokio::time::timeout;
 
@@ -24,7 +24,7 @@ pub(super) async fn warn_of_lowered_settings(config: &Config, disk: &Disk, store
     let retention = config.retention.keep_free.0;
     // A store that is down is reported elsewhere.
     if retention > Retention::default().keep_free.0
-        && let Ok(Ok(bytes)) = timeout(PING_TIMEOUT, store.keep_free_max()).await
+        && let Ok(Ok(bytes)) = timeout(PING_TIMEOUT, space::keep_free_max(store)).await
         && retention > bytes
     {
         tracing::warn!(bytes, "retention.keep_free is lowered to an eighth of the disk");

@@ -17,7 +17,11 @@ use metaflow_actors::runtime::demand::{Demand, UNREAD_AGE_MAX};
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::Accepted;
 use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
-use metaflow_actors::store::{self, FenceCondition, Insert, Store};
+use metaflow_actors::store::{
+    self, FenceCondition, Insert, Store, mirror,
+    ranges::id_ranges,
+    resources::{delete_expired, dropped_ids},
+};
 use metaflow_actors::writer::{self, BeforeInsert, Writer};
 use metaflow_exporters::Exporters;
 use metaflow_schema::{enums::Kind, epochs, tables::DICTIONARY};
@@ -88,7 +92,7 @@ impl Pipeline {
         let maintenance = Maintenance::new(store.clone(), disk.clone(), config).await;
         let dictionary = open_dictionary(node_id, disk.clone(), &store, config).await?;
         enter_epoch(&dictionary, &store, is_store_intact).await;
-        let id_ranges = store.id_ranges(node_id);
+        let id_ranges = id_ranges(&store, node_id);
         let has_lost_wal = claim_first_range(&dictionary, &store, &id_ranges, config).await?;
         let is_shared = config.cluster.is_multi_node();
         let supervisor = Supervisor::start().await?;
@@ -403,7 +407,7 @@ async fn try_collect_garbage(
     }
     // After a clock jump, entries that are in use would look expired.
     if in_store && before.is_some_and(|before| before + 1 == epoch) {
-        store.delete_expired(epoch, clock::milliseconds().saturating_sub(METADATA_GRACE_MS)).await?;
+        delete_expired(store, epoch, clock::milliseconds().saturating_sub(METADATA_GRACE_MS)).await?;
     }
     let (mut after, mut forgotten) = ((0, 0), 0);
     loop {
@@ -414,7 +418,7 @@ async fn try_collect_garbage(
         // Entries that are not stored yet are still in flight.
         let stored = some.iter().filter(|(entry, is_stored)| *is_stored && entry.kind.is_collectable());
         let stored: Vec<(Kind, u32)> = stored.map(|(entry, _)| (entry.kind, entry.id)).collect();
-        let dropped = store.dropped_ids(&stored).await?;
+        let dropped = dropped_ids(store, &stored).await?;
         forgotten += dropped.len();
         let names = dictionary.clone();
         tokio::task::spawn_blocking(move || names.remove_dropped(&dropped)).await??;
@@ -517,7 +521,7 @@ pub(super) async fn insert_names(
     let token = format!("{query_id}-{start}");
     let fence = FenceCondition::Unfenced;
     let insert = Insert { table: &DICTIONARY, block: block.into(), token, fence, pushes: None, query_id };
-    store.insert_tag_values(&insert).await
+    mirror::insert_tag_values(&store, &insert).await
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::Context as _;
 use metaflow_actors::metadata::dictionary::{ClaimStore as _, Name};
-use metaflow_actors::store::{Fingerprint, LostRows, Store, regions::LostRange};
+use metaflow_actors::store::{Fingerprint, LostRows, Store, health, ranges, regions::LostRange};
 use metaflow_api::losses::{Loss, LossKind};
 use metaflow_intake::Intake;
 use tokio::{
@@ -61,7 +61,9 @@ impl KnownStore {
     /// Whether the store has all that this node has written, as far as is known.
     pub(super) async fn is_intact(known: Option<&Self>, store: &Store) -> bool {
         let Some(known) = known else { return true };
-        store.fingerprint().await.is_ok_and(|found| found.is_some_and(|found| !known.needs_repair(&found)))
+        health::fingerprint(store)
+            .await
+            .is_ok_and(|found| found.is_some_and(|found| !known.needs_repair(&found)))
     }
 
     fn needs_repair(&self, found: &Fingerprint) -> bool {
@@ -159,10 +161,10 @@ impl Reconciler {
     }
 
     async fn try_check(&self, known: &mut KnownStore) -> anyhow::Result<()> {
-        let mut found = self.store.fingerprint().await?;
+        let mut found = health::fingerprint(&self.store).await?;
         if found.as_ref().is_none_or(|found| known.needs_repair(found)) {
             self.store.migrate().await.context("failed to create ClickHouse tables")?;
-            found = self.store.fingerprint().await?;
+            found = health::fingerprint(&self.store).await?;
         }
         let found = found.context("the tables have disappeared again")?;
         // On its first start, a node only knows of the losses that the store has a record of.
@@ -179,7 +181,7 @@ impl Reconciler {
         let (started, Fleet { own, dictionary, controller, events, .. }) = (Instant::now(), &self.fleet);
         // Otherwise a node that later loses its disk would assign the same IDs again.
         if let Some(last) = dictionary.last_range() {
-            self.store.id_ranges(*own).record(last..last + 1, random()).await?;
+            ranges::id_ranges(&self.store, *own).record(last..last + 1, random()).await?;
         }
         let (mut after, mut count, start) = ((0, 0), 0, clock::seconds());
         loop {
@@ -202,9 +204,10 @@ impl Reconciler {
     async fn report(&self, Fingerprint { id, loss, .. }: &Fingerprint) -> anyhow::Result<()> {
         let LostRange { cause, seconds } = match loss {
             Some(loss) => loss.clone(),
-            None => {
-                LostRange { cause: "was replaced".to_owned(), seconds: 0..self.store.first_use().await? + 1 }
-            }
+            None => LostRange {
+                cause: "was replaced".to_owned(),
+                seconds: 0..health::first_use(&self.store).await? + 1,
+            },
         };
         if seconds.is_empty() {
             return Ok(());

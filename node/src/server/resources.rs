@@ -14,7 +14,7 @@ use metaflow_actors::local_state::{self, Disk};
 use metaflow_actors::metadata::overrides::{self, Overrides};
 use metaflow_actors::metadata::records::settings::SettingsMap;
 use metaflow_actors::metadata::resources::{Resources, Unstored};
-use metaflow_actors::store::{self, Store, regions::Shard};
+use metaflow_actors::store::{self, Store, regions::Shard, resources};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -107,7 +107,7 @@ fn shared_names_pause(start: Instant) -> Duration {
 
 /// Returns whether it is complete, and need not be repeated.
 async fn update_shared_names(store: &Store, version: u64) -> bool {
-    store.update_shared_names(version).await.unwrap_or_else(|error| {
+    resources::update_shared_names(store, version).await.unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to record shared names, retrying");
         false
     })
@@ -145,7 +145,7 @@ async fn store_all(resources: &Resources, store: &Store) -> Result<(), store::Er
         if some.is_empty() {
             break;
         }
-        if let Err(error) = store.put_resources(&some, clock::milliseconds()).await {
+        if let Err(error) = resources::put_resources(store, &some, clock::milliseconds()).await {
             resources.requeue(some);
             return Err(error);
         }
@@ -156,7 +156,7 @@ async fn store_all(resources: &Resources, store: &Store) -> Result<(), store::Er
         if ended.is_empty() {
             return Ok(());
         }
-        if let Err(error) = store.end_resources(&ended, clock::milliseconds()).await {
+        if let Err(error) = resources::end_resources(store, &ended, clock::milliseconds()).await {
             resources.requeue_ended(ended);
             return Err(error);
         }
@@ -176,7 +176,13 @@ pub(super) async fn copy_from_shards(store: Store) {
             // Epochs begin on the hour, and a full copy during their garbage collection would undo it.
             let period = |ms: u64| (ms + FULL_COPY_INTERVAL_MS / 4) / FULL_COPY_INTERVAL_MS;
             let last = compared.get(shard).filter(|last| period(**last) == period(now));
-            match store.copy_resources(shard, last.map_or(0, |it| it.saturating_sub(COPY_OVERLAP_MS))).await {
+            match resources::copy_resources(
+                &store,
+                shard,
+                last.map_or(0, |it| it.saturating_sub(COPY_OVERLAP_MS)),
+            )
+            .await
+            {
                 Ok(lowest) => {
                     compared.insert(shard.clone(), now);
                     unchecked = unchecked.into_iter().chain(lowest).min();
@@ -203,7 +209,7 @@ pub(super) async fn retag_hosts(store: Store, mut settings: watch::Receiver<Sett
         let mut changed: Vec<&str> =
             all.hosts.keys().chain(applied.hosts.keys()).map(String::as_str).collect();
         changed.retain(|host| all.hosts.get(*host) != applied.hosts.get(*host));
-        if let Err(error) = store.retag_hosts(&changed, &all, clock::milliseconds()).await {
+        if let Err(error) = resources::retag_hosts(&store, &changed, &all, clock::milliseconds()).await {
             tracing::warn!(%error, "failed to store host tags, retrying");
             sleep(RETRY_INTERVAL).await;
             continue;
@@ -255,7 +261,7 @@ async fn expire(controller: &Controller, store: &Store, minute: u32) -> anyhow::
         let active = sources.filter(|source| source.assignee != Assignee::Nobody).map(|source| source.name);
         // The node's clock may be wrong by months.
         let now = u64::from(store.seconds().await?) * 1_000;
-        store.mark_providers_active(&active.collect::<Vec<_>>(), now).await?;
+        resources::mark_providers_active(store, &active.collect::<Vec<_>>(), now).await?;
     }
     Ok(())
 }

@@ -7,20 +7,28 @@
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use metaflow_actors::local_state::Disk;
-use metaflow_actors::metadata::{dictionary::NodeId, records::Records};
-use metaflow_actors::store::{BackupLocation, StateTable, Store, Upkeep};
+use metaflow_actors::{
+    local_state::Disk,
+    metadata::{dictionary::NodeId, records::Records},
+    store::{
+        BackupLocation, StateTable, Store, Upkeep,
+        backup::{resume_expiry, skip_id_ranges, used_tables},
+        checkpoints, members,
+    },
+};
 use metaflow_schema::retention::Signal;
 use tokio::task::spawn_blocking;
 
 use super::{DataDir, shards, start::open_store};
-use crate::backup::{
-    Name, explain,
-    revocations::{self, Withheld},
-    state::{self, Manifest},
+use crate::{
+    backup::{
+        Name, explain,
+        revocations::{self, Withheld},
+        state::{self, Manifest},
+    },
+    clock,
+    config::{self, Config},
 };
-use crate::clock;
-use crate::config::{self, Config};
 
 /// What was restored.
 pub(crate) struct Restored {
@@ -78,7 +86,7 @@ impl Restore<'_> {
     async fn open(&self) -> anyhow::Result<(BackupLocation, StateTable)> {
         let (shard, mut reasons) = (self.config.shard(), Vec::new());
         let mut locations = Vec::new();
-        for (at, server) in self.store.configured_servers().into_iter().enumerate() {
+        for (at, server) in members::configured_servers(self.store).into_iter().enumerate() {
             let location = BackupLocation::find(server, &shard).await;
             locations.push(match &self.config.store {
                 config::Store::Server { urls, .. } => location.with_context(|| {
@@ -128,8 +136,8 @@ impl Restore<'_> {
     }
 
     async fn check_store(&self, manifest: &Manifest) -> anyhow::Result<()> {
-        for server in self.store.configured_servers() {
-            if let Some((table, _)) = server.used_tables().await?.first() {
+        for server in members::configured_servers(self.store) {
+            if let Some((table, _)) = used_tables(&server).await?.first() {
                 bail!(
                     "the store is not empty ({table} has rows): restore into a new store that no node has \
                      connected to, or pass --settings-only"
@@ -155,14 +163,16 @@ impl Restore<'_> {
         server.migrate().await.context("failed to create ClickHouse tables")?;
         let start = if manifest.has_rows { manifest.created } else { 0 };
         let end = clock::seconds().max(start) + 1;
-        server.record_restore(start..end).await.context("failed to record the time that is lost")?;
+        checkpoints::record_restore(server, start..end)
+            .await
+            .context("failed to record the time that is lost")?;
         if let Some(mut upkeep) = upkeep {
             // The server with data gets the shard's origin, and nodes seed the others from it.
             shards::join(&mut upkeep, store, || {}).await?;
         }
-        server.resume_expiry(config.node_id, config.retention.days).await?;
-        server.skip_id_ranges().await.context("failed to reserve ID ranges")?;
-        Ok(server.used_tables().await?)
+        resume_expiry(server, config.node_id, config.retention.days).await?;
+        skip_id_ranges(server).await.context("failed to reserve ID ranges")?;
+        Ok(used_tables(server).await?)
     }
 
     /// The state appears whole or not at all, so that a later attempt does not keep half of it.
@@ -204,7 +214,7 @@ fn check_release(version: &str) -> anyhow::Result<()> {
 fn check_retention(config: &Config, manifest: &Manifest) -> anyhow::Result<()> {
     for signal in Signal::ALL {
         let (name, days) = (signal.name(), config.retention.days.days(signal));
-        let before = manifest.retention_days.get(name).copied().unwrap_or(0);
+        let before = manifest.days(signal);
         ensure!(
             days >= before,
             "retention.{name} is {days}d, which would delete rows that the backup has: set it to \

@@ -9,7 +9,9 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use metaflow_actors::store::{Error, Repairs, Store, Upkeep, regions::Shard};
+use metaflow_actors::store::{
+    Error, Repairs, Store, Upkeep, members, probes, regions::Shard, removals, rollup::report_late_rows,
+};
 use tokio::{
     task::{JoinHandle, spawn_blocking},
     time::{Instant, MissedTickBehavior, interval, sleep},
@@ -56,15 +58,15 @@ pub(super) async fn follow(
     let mut follower =
         Follower { store: store.clone(), membership: Arc::clone(membership), upkeep, file, saved };
     follower.step().await;
-    store.probe_reader().await;
-    store.probe_other_shards().await;
-    store.ensure_admitted()?;
+    probes::probe_reader(store).await;
+    probes::probe_other_shards(store).await;
+    removals::ensure_admitted(store)?;
     check_node_id(store, config.node_id).await?;
-    let (late_rows, store, membership) = (store.report_late_rows(), store.clone(), Arc::clone(membership));
+    let (late_rows, store, membership) = (report_late_rows(store), store.clone(), Arc::clone(membership));
     Ok(tokio::spawn(async move {
         tokio::join!(
-            store.follow_servers(),
-            every(READER_INTERVAL, || store.probe_reader()),
+            probes::follow_servers(&store),
+            every(READER_INTERVAL, || probes::probe_reader(&store)),
             follower.run(),
             late_rows,
             repair(&store, &fleet),
@@ -77,7 +79,7 @@ pub(super) async fn follow(
 /// Waits until a server of the shard is ready, and calls `waiting` while none is.
 pub(super) async fn join(upkeep: &mut Upkeep, store: &Store, waiting: impl Fn()) -> anyhow::Result<()> {
     loop {
-        store.probe_own_shard().await;
+        probes::probe_own_shard(store).await;
         let result = upkeep.run().await;
         if let Err(error @ (Error::Setup(_) | Error::Refused { .. })) = result {
             return Err(error).context("failed to set up the store");
@@ -127,11 +129,13 @@ impl Follower {
         let view = self.membership.view().borrow().clone();
         for metadata in view.live().chain(view.dead()).map(|member| &member.metadata) {
             let shard = metadata.shard();
-            self.store.discover(&shard, &metadata.store, &metadata.store_urls);
+            members::discover(&self.store, &shard, &metadata.store, &metadata.store_urls);
         }
         let result = self.upkeep.run().await;
         self.membership.set_store(&self.store.topology());
-        if let Some(text) = self.store.save_topology().filter(|text| self.saved.as_ref() != Some(text)) {
+        if let Some(text) =
+            members::save_topology(&self.store).filter(|text| self.saved.as_ref() != Some(text))
+        {
             let (file, copy) = (self.file.clone(), text.clone());
             match spawn_blocking(move || metaflow_files::replace(&file, copy, metaflow_files::PRIVATE))
                 .await
@@ -181,7 +185,7 @@ async fn compare(store: &Store, membership: &Membership) {
 /// Refuses a new node whose ID another shard has used. Gossip only detects nodes that run at the same time,
 /// and only after both have allocated IDs. A region must be able to start nodes while it is cut off.
 async fn check_node_id(store: &Store, node_id: u16) -> anyhow::Result<()> {
-    match store.shard_using(node_id).await {
+    match probes::shard_using(store, node_id).await {
         Ok(None) => {}
         Ok(Some(Shard { region, number })) => bail!(
             "node_id {node_id} has already been used in region {region:?} (shard {number}), so their \

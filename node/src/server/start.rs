@@ -7,30 +7,43 @@ use std::{
 };
 
 use anyhow::Context as _;
-use metaflow_actors::local_state::Disk;
-use metaflow_actors::metadata::dictionary::NodeId;
-use metaflow_actors::metadata::records::Records;
-use metaflow_actors::querier;
-use metaflow_actors::runtime::memory::Memory;
-use metaflow_actors::store::{self, Credentials, DeletionJournal, Servers, Store};
+use metaflow_actors::{
+    local_state::Disk,
+    metadata::{dictionary::NodeId, records::Records},
+    querier,
+    runtime::memory::Memory,
+    store::{
+        self, Credentials, DeletionJournal, Servers, Store, checkpoints::record_checkpoints, damage,
+        retention, rollup::follow_view,
+    },
+};
 use metaflow_engine::supervisor;
 use tokio::{net::TcpListener, task::JoinHandle};
 
-use super::pipeline::Pipeline;
-use super::reconcile::{KnownStore, Reconciler};
-use super::{DataDir, Wiring, backup_target, checkpoints, limits, load, shards};
-use crate::api::connections::ListenerSettings;
-use crate::api::grpc::{self, ShutdownPhases};
-use crate::api::receivers::{self, Receivers};
-use crate::auth::cluster_secret::Secret;
-use crate::auth::tokens::SharedTokens;
-use crate::backup;
-use crate::cluster::agent_sessions::Sessions;
-use crate::cluster::fleet::Fleet;
-use crate::cluster::membership::{Load, Membership};
-use crate::cluster::peers::Peers;
-use crate::cluster::{drain, placement, removals};
-use crate::config::{self, Config};
+use super::{
+    DataDir, Wiring, backup_target, checkpoints, limits, load,
+    pipeline::Pipeline,
+    reconcile::{KnownStore, Reconciler},
+    shards,
+};
+use crate::{
+    api::{
+        connections::ListenerSettings,
+        grpc::{self, ShutdownPhases},
+        receivers::{self, Receivers},
+    },
+    auth::{cluster_secret::Secret, tokens::SharedTokens},
+    backup,
+    cluster::{
+        agent_sessions::Sessions,
+        drain,
+        fleet::Fleet,
+        membership::{Load, Membership},
+        peers::Peers,
+        placement, removals,
+    },
+    config::{self, Config},
+};
 
 /// Time for agents to read their final acknowledgments.
 const STREAM_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -127,7 +140,8 @@ pub(super) async fn start(
     let reconciler = Reconciler::new(known, &store, &fleet, &agents.receivers.intake);
     let reconciling = reconciler.start(config, pipeline.has_lost_wal, &wiring.http.cluster.membership).await;
     wiring.connect(&pipeline, &agents, &fleet, querier, store.clone(), memory.total);
-    let (alerts, rollups) = (wiring.run_alerts(&fleet), run_rollups(&pipeline, own, peers.clone()));
+    let alerts = wiring.run_alerts(&fleet);
+    let rollups = run_rollups(&pipeline, wiring, own, peers.clone());
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
     let nodes = grpc::nodes::PeerService {
         dictionary: pipeline.dictionary.clone(),
@@ -154,14 +168,22 @@ fn follow_access(wiring: &Wiring, records: &Records, store: &Store) -> Vec<JoinH
     tasks
 }
 
-fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::JoinHandle<()> {
+fn run_rollups(pipeline: &Pipeline, wiring: &Wiring, own: NodeId, peers: Peers) -> JoinHandle<()> {
+    let membership = Arc::clone(&wiring.http.cluster.membership);
+    let store_lag = move || {
+        let view = Arc::clone(&membership.view().borrow());
+        // The job does without a shard that is down.
+        let writing = view.live().filter(|member| !member.metadata.store_down);
+        let lag_ms = writing.map(|member| member.metadata.load.store_lag_ms).max();
+        u32::try_from(lag_ms.unwrap_or(0) / 1_000).unwrap_or(u32::MAX)
+    };
     let (maintenance, demand) = (pipeline.maintenance.clone(), pipeline.demand.clone());
     let owns = move |turn| peers.placement().job_owner(turn).is_none_or(|owner| owner == own);
     tokio::spawn(async move {
-        let rollups = maintenance.clone().roll_up(demand, |until| owns(until / 60));
+        let rollups = maintenance.clone().roll_up(demand, |until| owns(until / 60), store_lag);
         let windows = maintenance.decide_windows(|until| owns(until / 60));
         let summaries = maintenance.clone().summarize(|hour| owns(hour / 3_600));
-        tokio::join!(rollups, windows, summaries, maintenance.store.follow_view());
+        tokio::join!(rollups, windows, summaries, follow_view(&maintenance.store));
     })
 }
 
@@ -202,7 +224,7 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, wiring: &Wiring)
 /// If the store does not respond, maintenance inherits the retention before it changes any table.
 async fn with_inherited_retention(config: &Config, store: &Store) -> Box<Config> {
     let mut config = Box::new(config.clone());
-    match store.inherit_retention(config.retention.days, &config.retention.unset).await {
+    match retention::inherit_retention(store, config.retention.days, &config.retention.unset).await {
         Ok(days) => config.retention.days = days,
         Err(error) => tracing::warn!(%error, "failed to read the store's retention"),
     }
@@ -217,6 +239,7 @@ fn querier_config(config: &Config) -> querier::Config {
         timeout: *timeout,
         memory_bytes: memory.map(|size| size.0),
         retention: config.retention.days,
+        cache_bytes: config.memory_split().total / 4,
     }
 }
 
@@ -278,7 +301,7 @@ pub(super) async fn read_password(setting: &str, file: Option<&Path>) -> anyhow:
 }
 
 async fn log_broken_parts(store: &Store) {
-    match store.broken_parts().await {
+    match damage::broken_parts(store).await {
         Ok(tables) => {
             for store::BrokenParts { loss, advice } in tables {
                 tracing::error!(loss, advice, "the store has damaged parts");
@@ -357,7 +380,7 @@ impl StartedNode {
         if let Some(engine) = engine {
             // The last one may be half a minute old.
             if !matches!(
-                tokio::time::timeout(store::PING_TIMEOUT, store.record_checkpoints()).await,
+                tokio::time::timeout(store::PING_TIMEOUT, record_checkpoints(&store)).await,
                 Ok(Ok(()))
             ) {
                 tracing::warn!("failed to record a last checkpoint in the store");

@@ -1,5 +1,7 @@
 //! What is kept and derived of logs and errors: tenants, levels, fields, patterns and Sentry's events.
 
+mod explore;
+
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -19,6 +21,7 @@ async fn logs_and_errors_can_be_selected_by_what_was_sent() {
     check_origins(&node).await;
     check_exceptions(&node).await;
     check_span_tenants(&node).await;
+    Box::pin(explore::check(&node)).await;
 }
 
 async fn send_logs(node: &Node) {

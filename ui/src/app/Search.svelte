@@ -1,6 +1,5 @@
 <!-- The Ctrl-K dialog, which leads to any page, service, pod, host, address or trace. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { view } from "../shared/state/view.svelte";
   import { ENTRIES } from "./navigation";
   import { literalHits, namedHits, textHits, type Hit } from "./search";
@@ -35,7 +34,7 @@
     if (!wanted) return;
     const abort = new AbortController();
     const load = async () => {
-      const result = await namedHits((sql) => query(sql, abort.signal), wanted).catch((error: Error) => ({
+      const result = await namedHits(wanted, abort.signal).catch((error: Error) => ({
         hits: [],
         failure: error.message,
       }));

@@ -1,27 +1,25 @@
 <!-- Limits pages to an environment and a namespace. It is hidden while there is nothing to choose. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
-  import { text } from "../shared/api/rows";
   import { SELECTOR_TAGS } from "../shared/state/url";
   import { view } from "../shared/state/view.svelte";
   import { welcomeIfEmpty } from "./firstVisit";
-  import { SELECTOR_STATEMENT } from "./search";
+  import { recentNamespaces } from "./search";
 
   // If this fails, so do the page's own queries, which report it.
   const found = createResource(
     async (signal) => {
-      const result = await query(SELECTOR_STATEMENT, signal);
-      if (!result.rows.length) await welcomeIfEmpty(signal);
-      return result;
+      const { namespaces } = await recentNamespaces(signal);
+      if (!namespaces.length) await welcomeIfEmpty(signal);
+      return namespaces;
     },
     { live: false },
   );
 
-  function choices(tag: string): string[] {
+  function choices(tag: (typeof SELECTOR_TAGS)[number]): string[] {
     const environment = tag === "namespace" && view.get("environment");
-    const rows = (found.data?.rows ?? []).filter((row) => !environment || row.environment === environment);
-    return [...new Set([view.get(tag), ...rows.map((row) => text(row, tag))])].filter(Boolean).toSorted();
+    const rows = (found.data ?? []).filter((row) => !environment || row.environment === environment);
+    return [...new Set([view.get(tag), ...rows.map((row) => row[tag])])].filter(Boolean).toSorted();
   }
 </script>
 

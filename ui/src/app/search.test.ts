@@ -1,6 +1,8 @@
-import { expect, test } from "vitest";
+import { expect, test, vi } from "vitest";
 
 import { literalHits } from "./search";
+
+vi.mock("../shared/api/client", () => ({}));
 
 const ID = "0af7651916cd43dd8448eb211c80319c";
 

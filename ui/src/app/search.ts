@@ -1,9 +1,7 @@
 /** Finds services, pods, hosts, addresses and traces by a part of their name. */
 
-import { text, type Query } from "../shared/api/rows";
+import { explore } from "../shared/api/page";
 import { isTraceId, term } from "../shared/filter/filter";
-import { contains, RECENT, serving } from "../shared/filter/recent";
-import { where } from "../shared/filter/statement";
 
 export interface Hit {
   kind: string;
@@ -12,29 +10,18 @@ export interface Hit {
   filter?: string;
 }
 
-export const SELECTOR_STATEMENT = `SELECT auto_environment AS environment, auto_namespace AS namespace,
-  Sum(request) AS requests
-FROM application ${where(RECENT)} GROUP BY environment, namespace`;
-
-/** Hits per kind. More are read, so that the closest can be chosen. */
-const SHOWN_MAX = 6;
-const READ_MAX = 200;
+/** The hourly rollups serve a day, so it costs little however large the cluster is. */
+export const recentNamespaces = (signal: AbortSignal) => explore("namespaces", { last: 86_400 }, signal);
 
 const page = (path: string) => (name: string) => ({ path: `${path}/${encodeURIComponent(name)}` });
 const filtered = (path: string, tag: string) => (name: string) => ({ path, filter: term(tag, name) });
 
-/** These come from the dictionary, and so read no rows. */
-const names = (tag: string) => (typed: string) => `SHOW TAG ${tag} VALUES WHERE ${contains(tag, typed)}`;
-
-const KINDS = [
-  { kind: "Service", statement: serving("auto_service"), target: page("/service") },
-  { kind: "Pod", statement: serving("pod"), target: filtered("/requests", "pod") },
-  { kind: "Host", statement: names("host"), target: page("/hosts") },
-  // For services that serve no requests, or have only just begun to.
-  { kind: "Logs", statement: names("app_service"), target: filtered("/logs", "service") },
-];
-/** Pods that serve nothing or are long gone. There are so many that they are searched last. */
-const ALL_PODS = { ...KINDS[1]!, statement: names("pod") };
+const KINDS = {
+  service: { kind: "Service", target: page("/service") },
+  pod: { kind: "Pod", target: filtered("/requests", "pod") },
+  host: { kind: "Host", target: page("/hosts") },
+  sender: { kind: "Logs", target: filtered("/logs", "service") },
+};
 
 const IPV4 = /^(\d{1,3}(?:\.\d{1,3}){3}(?:\/\d{1,2})?)(?::(\d{1,5}))?$/;
 const IPV6 = /^\[?((?:[\da-f]{0,4}:){2,7}[\da-f.]*(?:\/\d{1,3})?)(?:\](?::(\d{1,5}))?)?$/i;
@@ -50,19 +37,14 @@ export function literalHits(typed: string): Hit[] {
 }
 
 /** Names that contain the text, the closest first, and whether there are more. */
-export async function namedHits(query: Query, typed: string): Promise<{ hits: Hit[]; hasMore: boolean }> {
-  const rank = (name: string) => name.length + (name.toLowerCase().startsWith(typed.toLowerCase()) ? 0 : 1e3);
-  const search = async ({ kind, statement, target }: (typeof KINDS)[number]) => {
-    const { rows } = await query(`${statement(typed)} LIMIT ${READ_MAX}`);
-    const found = [...new Set(rows.map((row) => text(row, "display_name")))];
-    return found.toSorted((a, b) => rank(a) - rank(b)).map((name) => ({ kind, name, ...target(name) }));
-  };
-  const lists = await Promise.all(KINDS.map(search));
-  if (!lists[0]!.length && !lists[1]!.length) lists[1] = await search(ALL_PODS);
-  if (lists[0]!.length) lists.pop();
+export async function namedHits(
+  text: string,
+  signal: AbortSignal,
+): Promise<{ hits: Hit[]; hasMore: boolean }> {
+  const { hits, has_more } = await explore("search", { text }, signal);
   return {
-    hits: lists.flatMap((hits) => hits.slice(0, SHOWN_MAX)),
-    hasMore: lists.some((hits) => hits.length > SHOWN_MAX),
+    hits: hits.map(({ kind, name }) => ({ kind: KINDS[kind].kind, name, ...KINDS[kind].target(name) })),
+    hasMore: has_more,
   };
 }
 

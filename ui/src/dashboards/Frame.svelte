@@ -3,7 +3,7 @@
   import type { Snippet } from "svelte";
 
   import { createResource } from "../shared/api/resource.svelte";
-  import { seconds } from "../shared/filter/statement";
+  import { seconds } from "../shared/state/buckets";
   import Heading from "../shared/page/Heading.svelte";
   import { pageAt } from "../shared/page/pages";
   import ResourceView from "../shared/page/ResourceView.svelte";

@@ -1,61 +1,48 @@
 <!-- Errors page: groups of exceptions that applications report, and of requests that failed. -->
 <script lang="ts">
   import { requestTitle } from "../explorer/signals";
-  import { query } from "../shared/api/client";
-  import { createResource } from "../shared/api/resource.svelte";
-  import { number, text, type Row } from "../shared/api/rows";
+  import type { Schema } from "../shared/api/types";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
+  import { sqlQuery } from "../shared/charts/query";
   import { createSource } from "../shared/charts/source.svelte";
   import Sparkline from "../shared/charts/Sparkline.svelte";
   import Table from "../shared/controls/Table.svelte";
-  import { compile, term, withTerm } from "../shared/filter/filter";
+  import { term, withTerm } from "../shared/filter/filter";
   import Value from "../shared/filter/Value.svelte";
   import { amount, pastTime } from "../shared/format";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
-  import { clock } from "../shared/state/clock.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
   import { view } from "../shared/state/view.svelte";
-  import * as api from "./errors";
+  import { loadExceptions, loadFailures } from "./errors";
   import ExceptionDetail from "./ExceptionDetail.svelte";
-  import { failureQuery, loadFailures, loadFailureSeries } from "./failures";
+
+  type Group = Schema["FailureGroup"];
 
   const KINDS = [
     { key: "server_errors", name: "server errors", color: "--bad" },
     { key: "timeouts", name: "timeouts", color: "--series-4" },
     { key: "client_errors", name: "client errors", color: "--warn-fill" },
-  ];
+  ] as const;
   const LAST_SEEN = {
     key: "last",
     name: "Last seen",
     class: "number roomy",
-    by: (row: Row) => number(row, "last"),
+    by: (row: Group) => row.last ?? null,
   };
   const FROM_METRICS = "from metrics, without probes; click a row for codes and messages";
 
-  const series = createSource((time, signal) =>
-    loadFailureSeries((sql) => query(sql, signal), time, view.filter),
-  );
-  const failures = createResource((signal) =>
-    loadFailures((sql) => query(sql, signal), view.time, view.filter),
-  );
-  const exceptionSource = createSource((time, signal) =>
-    api.exceptions(time, clock.range(time), view.filter, signal),
-  );
+  const failureSource = createSource((time, signal) => loadFailures(time, view.filter, signal));
+  const failures = failureSource.current;
+  const exceptionSource = createSource((time, signal) => loadExceptions(time, view.filter, signal));
   const exceptions = exceptionSource.current;
-
   const chosen = $derived(exceptions.data?.groups.find(({ key }) => key === view.get("exception")));
-  const isPartlyFiltered = $derived(
-    compile(view.filter, "logs").conditions.length < compile(view.filter, "requests").conditions.length,
-  );
 
-  const title = (row: Row) =>
-    requestTitle({ type: text(row, "request_type"), resource: text(row, "endpoint") });
-  function requests(row: Row) {
-    const tags = ["server", "endpoint", "status", "code"].filter((tag) => tag in row);
-    const terms = tags.map((tag) => term(tag, text(row, tag)));
-    if (row.request_type) terms.push(term("method", text(row, "request_type")));
+  const title = ({ method, endpoint }: Group) => requestTitle({ type: method, resource: endpoint ?? "" });
+  function requests({ server, endpoint, status, code, method }: Group) {
+    const values = Object.entries({ server, endpoint, status, code, method: method || null });
+    const terms = values.filter(([, value]) => value !== null).map(([tag, value]) => term(tag, `${value}`));
     return view.link("/requests", { filter: terms.reduce(withTerm, view.filter) });
   }
 </script>
@@ -69,12 +56,12 @@
       about="over time"
       bars
       height={120}
-      source={series}
-      lines={({ rows }) => ({
-        times: rows.map((row) => number(row, "t")),
-        series: KINDS.map(({ key, ...kind }) => ({ ...kind, values: rows.map((row) => number(row, key)) })),
+      source={failureSource}
+      lines={({ buckets }) => ({
+        times: buckets.map(({ time }) => time),
+        series: KINDS.map(({ key, ...kind }) => ({ ...kind, values: buckets.map((bucket) => bucket[key]) })),
       })}
-      query={failureQuery(view.filter, series.current.data?.table)}
+      query={sqlQuery(failures.data?.panel_sql)}
     />
     <ChartPanel
       title="Exceptions"
@@ -82,8 +69,9 @@
       bars
       height={120}
       source={exceptionSource}
-      lines={({ times, counts, groups }) => {
-        const values = chosen ? (groups.find(({ key }) => key === chosen.key)?.counts ?? []) : counts;
+      lines={({ times, groups }) => {
+        const shown = groups.filter(({ key }) => !chosen || key === chosen.key);
+        const values = times.map((_, at) => shown.reduce((sum, { counts }) => sum + counts[at]!, 0));
         return { times, series: [{ name: chosen?.type || "exceptions", color: "--bad", values }] };
       }}
     />
@@ -91,7 +79,7 @@
 
   <Panel
     title="Exceptions by type"
-    about={isPartlyFiltered ? "filters on requests do not apply to those from logs" : ""}
+    about={exceptions.data?.is_partly_filtered ? "filters on requests do not apply to those from logs" : ""}
   >
     <ResourceView of={exceptions}>
       {#snippet children({ groups })}
@@ -137,42 +125,42 @@
 
   <Panel
     title="Failed requests by endpoint"
-    about={failures.data?.hasDetails === false ? FROM_METRICS : ""}
+    about={failures.data?.has_details === false ? FROM_METRICS : ""}
     sql={failures.data?.sql}
   >
     <ResourceView of={failures}>
-      {#snippet children({ rows, hasDetails })}
+      {#snippet children({ groups: rows, has_details: hasDetails })}
         {#if rows.length}
           <Table
             label="Failed requests"
             {rows}
-            key={(row) => [row.server, row.request_type, row.endpoint, row.status, row.code].join("\n")}
+            key={(row) => [row.server, row.method, row.endpoint, row.status, row.code].join("\n")}
             order="-count"
             rowsShown={20}
             columns={[
               { key: "request", name: "Request", by: title },
               { key: "service", name: "Service", class: "roomy", by: (row) => row.server },
               { key: "status", name: "Status", by: (row) => row.status },
-              { key: "count", name: "Count", class: "number", by: (row) => number(row, "failed") },
+              { key: "count", name: "Count", class: "number", by: (row) => row.count },
               ...(hasDetails ? [LAST_SEEN] : []),
             ]}
           >
             {#snippet row(row)}
-              <th scope="row" class="what" title="{title(row)} {text(row, 'message')}">
+              <th scope="row" class="what" title="{title(row)} {row.message}">
                 <a href={requests(row)}>
                   <span class="quiet narrow">{row.server}</span>
-                  {title(row) || ("endpoint" in row ? "(no details)" : "(all endpoints)")}
+                  {title(row) || (row.endpoint === null ? "(all endpoints)" : "(no details)")}
                   <span class="quiet roomy">{row.message}</span>
                 </a>
               </th>
-              <td class="roomy"><Value tag="server" value={text(row, "server")} /></td>
+              <td class="roomy"><Value tag="server" value={row.server} /></td>
               <td class={row.status === "client error" ? "warn" : "bad"}>
-                {#if row.code}<Value tag="code" value={text(row, "code")} />{/if}
-                <span class={{ roomy: row.code }}><Value tag="status" value={text(row, "status")} /></span>
+                {#if row.code}<Value tag="code" value={`${row.code}`} />{/if}
+                <span class={{ roomy: row.code }}><Value tag="status" value={row.status} /></span>
               </td>
-              <td class="number">{amount(number(row, "failed"))}</td>
+              <td class="number">{amount(row.count)}</td>
               {#if hasDetails}<td class="number roomy quiet">
-                  {pastTime(number(row, "last"), preferences.zone)}
+                  {pastTime(row.last ?? 0, preferences.zone)}
                 </td>{/if}
             {/snippet}
           </Table>

@@ -1,8 +1,8 @@
 <!-- A group of exceptions: the stack trace of one, and the latest occurrences. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
+  import { explore, pageRequest } from "../shared/api/page";
   import { createResource } from "../shared/api/resource.svelte";
-  import { number, text } from "../shared/api/rows";
+  import type { Schema } from "../shared/api/types";
   import Copy from "../shared/controls/Copy.svelte";
   import { term } from "../shared/filter/filter";
   import { amount, dateTime, preciseTime } from "../shared/format";
@@ -11,15 +11,19 @@
   import { preferences } from "../shared/state/preferences.svelte";
   import { around } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
-  import { occurrencesStatement, stackLines, type ExceptionGroup } from "./errors";
+  import { stackLines } from "./errors";
 
-  let { group }: { group: ExceptionGroup } = $props();
+  let { group }: { group: Schema["ExceptionGroup"] } = $props();
 
-  const sql = $derived(occurrencesStatement(group.key, view.time, view.filter));
-  const found = createResource((signal) => query(sql, signal), { live: false });
+  // The group itself is another object after each refresh.
+  const key = $derived(group.key);
+  const found = createResource(
+    (signal) => explore("occurrences", { ...pageRequest(view.time, view.filter), key }, signal),
+    { live: false },
+  );
 </script>
 
-<Panel title={group.type || "Exception"} {sql}>
+<Panel title={group.type || "Exception"} sql={found.data?.sql}>
   <p class="facts">
     <a href={serviceLink(group.service)}>{group.service}</a>
     <span class="quiet">
@@ -28,29 +32,27 @@
     <a href={view.linkHere({ exception: undefined, occurrence: undefined })}>Close</a>
   </p>
   <ResourceView of={found}>
-    {#snippet children({ rows })}
-      {const chosen = $derived(
-        rows.find((row) => text(row, "end_time") === view.get("occurrence")) ?? rows[0],
-      )}
-      {const lines = $derived(stackLines(text(chosen, "stack") || "No stack trace"))}
+    {#snippet children({ occurrences: rows })}
+      {const chosen = $derived(rows.find((row) => `${row.time}` === view.get("occurrence")) ?? rows[0])}
+      {const lines = $derived(stackLines(chosen?.stack || "No stack trace"))}
       <div class="columns">
         <div class="trace">
-          <p class="message">{text(chosen, "message").split("\n")[0]}</p>
+          <p class="message">{chosen?.message.split("\n")[0]}</p>
           <pre>{#each lines as { line, isLibrary }, at (at)}<span class={{ quiet: isLibrary }}
                 >{line}{"\n"}</span
               >{/each}</pre>
-          <Copy forms={[{ name: "text", text: () => text(chosen, "stack") }]} />
+          <Copy forms={[{ name: "text", text: () => chosen?.stack ?? "" }]} />
         </div>
         <ul aria-label="Latest occurrences">
           {#each rows as row, at (at)}
-            {const time = $derived(number(row, "end_time"))}
+            {const time = $derived(row.time)}
             <li class={{ chosen: row === chosen }}>
               <a
                 class="when"
                 href={view.linkHere({ occurrence: `${time}` })}
                 aria-current={row === chosen ? "true" : undefined}
               >
-                {preciseTime(time, preferences.zone)} <span class="quiet">{text(row, "machine")}</span>
+                {preciseTime(time, preferences.zone)} <span class="quiet">{row.host}</span>
               </a>
               {#if row.trace_id}
                 <a href={view.link(`/trace/${encodeURIComponent(row.trace_id)}`, around(time, 300))}>Trace</a>

@@ -2,11 +2,11 @@
 <script lang="ts">
   import { MediaQuery } from "svelte/reactivity";
 
-  import { query } from "../shared/api/client";
+  import { createResource } from "../shared/api/resource.svelte";
   import { createSource } from "../shared/charts/source.svelte";
   import Dropdown from "../shared/controls/Dropdown.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
-  import { partFinder } from "../shared/filter/ScannedPart.svelte";
+  import { readsAll } from "../shared/filter/ScannedPart.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import { clock } from "../shared/state/clock.svelte";
@@ -14,18 +14,16 @@
   import { view } from "../shared/state/view.svelte";
   import Comparison from "./analysis/Comparison.svelte";
   import Facets from "./analysis/Facets.svelte";
-  import { groupsStatement } from "./analysis/groups";
   import Groups from "./analysis/Groups.svelte";
-  import { boxConditions, parseBox } from "./box";
+  import { parseBox } from "./box";
   import FieldList from "./FieldList.svelte";
   import LanguageSwitch from "./languages/LanguageSwitch.svelte";
   import Details from "./list/Details.svelte";
   import Download from "./list/Download.svelte";
-  import { readableStatement } from "./list/list";
+  import { translate } from "./list/list";
   import Rows from "./list/Rows.svelte";
   import LiveRequests from "./live/LiveRequests.svelte";
   import LogPatterns from "./logs/LogPatterns.svelte";
-  import { hasPattern } from "./logs/logs";
   import { loadOverview } from "./overview";
   import OverviewPanel from "./OverviewPanel.svelte";
   import SavedViews from "./SavedViews.svelte";
@@ -53,21 +51,15 @@
   const order = parameter("sort", (text) => text || "-time");
   const start = parameter("start", String);
 
-  const selection = $derived({
-    signal,
-    time: view.time,
-    filter: view.filter,
-    more: pattern() ? [hasPattern(pattern())] : [],
-  });
-  const boxed = $derived({ ...selection, more: [...selection.more, ...boxConditions(signal, box())] });
+  const selection = $derived({ signal, time: view.time, filter: view.filter, pattern: pattern() });
+  const boxed = $derived({ ...selection, box: box() });
   const listing = $derived({ ...boxed, columns: columns(), order: order(), start: start() });
-  const groupsSql = $derived(groupsStatement(boxed, groups(), view.get("rank")));
+  const translation = createResource((abort) => translate(listing, abort), { live: false });
+  let groupsSql = $state<string>();
 
-  const source = createSource(async (time, abort) => {
-    const [run, charted] = [(sql: string) => query(sql, abort), { ...selection, time }];
-    const part = await partFinder(run)({ ...charted, scope: signal.name });
-    return loadOverview(run, charted, clock.range(part ?? time), part);
-  });
+  const source = createSource((time, abort) =>
+    loadOverview({ ...selection, time }, clock.range(time), abort, readsAll()),
+  );
   const overview = source.current;
 
   const isWide = new MediaQuery("min-width: 1100px");
@@ -82,7 +74,7 @@
 </script>
 
 <Heading title={signal.title}>
-  <LanguageSwitch {signal} sql={shown() === "groups" ? groupsSql : readableStatement(listing)} />
+  <LanguageSwitch {signal} sql={shown() === "groups" ? groupsSql : translation.data?.sql} />
   {#snippet controls()}<SavedViews />{/snippet}
 </Heading>
 
@@ -100,7 +92,7 @@
       <OverviewPanel {selection} {source} box={box()} />
       {#if box()}
         <Panel title="Comparison" about="selection vs. other {signal.name}">
-          {#key boxed}<Comparison {selection} box={box()!} />{/key}
+          {#key boxed}<Comparison selection={boxed} />{/key}
         </Panel>
       {/if}
     </div>
@@ -131,13 +123,13 @@
         {/if}
       </div>
       {#if shown() === "groups"}
-        <Groups {signal} tags={groups()} sql={groupsSql} />
+        <Groups selection={boxed} tags={groups()} bind:sql={groupsSql} />
       {:else if shown() === "patterns" && signal === LOGS}
         <LogPatterns selection={boxed} />
       {:else if shown() === "live" && signal === REQUESTS}
         <LiveRequests />
       {:else}
-        <Rows {listing} box={box()} isLive={shown() === "live"} />
+        <Rows {listing} isLive={shown() === "live"} />
       {/if}
     </Panel>
   </div>

@@ -1,7 +1,7 @@
 <!-- An input that adds a tag or attribute to a list of fields in the URL. -->
 <script lang="ts">
-  import { names } from "../shared/api/catalog";
-  import { isTag, TAGS } from "../shared/filter/filter";
+  import { isTag } from "../shared/filter/filter";
+  import { fieldNames } from "../shared/filter/suggestions";
   import { view } from "../shared/state/view.svelte";
   import type { Signal } from "./signals";
 
@@ -19,12 +19,8 @@
 
   async function load() {
     // Without suggestions, any field can still be typed.
-    const all = await names({ kind: "tags", table: signal.name }).catch(() => []);
-    const aliased = new Set(Object.values(TAGS));
-    const others = all
-      .map(({ name }) => name)
-      .filter((name) => !/_(id|key)$/.test(name) && !aliased.has(name));
-    known = [...new Set([...signal.columns, ...signal.tags, ...others])].filter(isTag);
+    const all = await fieldNames(signal.name).catch(() => []);
+    known = [...new Set([...signal.columns, ...all.map(({ label }) => label)])];
   }
 
   function add(event?: SubmitEvent) {

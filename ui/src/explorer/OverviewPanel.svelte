@@ -1,8 +1,8 @@
 <!-- The explorer's chart, and the selections that it offers. -->
 <script lang="ts">
-  import { number } from "../shared/api/rows";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import PanelMenu from "../shared/charts/PanelMenu.svelte";
+  import { sqlQuery } from "../shared/charts/query";
   import type { Source } from "../shared/charts/source.svelte";
   import ScannedPart from "../shared/filter/ScannedPart.svelte";
   import { duration, period } from "../shared/format";
@@ -13,24 +13,32 @@
   import { boxText, type Box } from "./box";
   import { slowest } from "./heat/heat";
   import HeatMap from "./heat/HeatMap.svelte";
-  import { overviewQuery, type Overview } from "./overview";
-  import { LOGS, type Selection } from "./signals";
+  import type { Overview } from "./overview";
+  import { LOGS, REQUESTS, type Selection } from "./signals";
 
   let { selection, source, box }: { selection: Selection; source: Source<Overview>; box?: Box } = $props();
 
   const overview = $derived(source.current);
-  const query = $derived(overviewQuery(selection));
+  const query = $derived(sqlQuery(overview.data?.panel_sql));
+  const heat = $derived(overview.data?.heat);
   const remarks = $derived([
-    overview.data?.side,
-    overview.data?.isEstimated && "± 9 %, without probes",
+    heat && selection.signal === REQUESTS && `${heat.is_client_side ? "client" : "server"} side`,
+    heat?.is_estimated && "± 9 %, without probes",
     "drag to select",
   ]);
 
-  const LEVELS = [
-    { name: "errors", color: "--bad" },
-    { name: "warnings", color: "--warn-fill" },
-    { name: "others", color: "--neutral-fill" },
-  ];
+  const volume = ({ times, totals, errors, warnings }: Overview) => ({
+    times,
+    series: [
+      { name: "errors", color: "--bad", values: errors },
+      { name: "warnings", color: "--warn-fill", values: warnings },
+      {
+        name: "others",
+        color: "--neutral-fill",
+        values: totals.map((total, at) => total - errors[at]! - warnings[at]!),
+      },
+    ],
+  });
 
   const boxed = (next?: Box) => ({
     box: next && boxText(next),
@@ -39,7 +47,7 @@
   });
   const choices = $derived([
     { name: "Errors", box: { onlyErrors: true } },
-    ...(overview.data?.heat ? [{ name: "Slowest 5 %", box: slowest(overview.data.heat, 0.05) }] : []),
+    ...(heat ? [{ name: "Slowest 5 %", box: slowest(heat, 0.05) }] : []),
   ]);
   const isChosen = (choice: Box) => boxText(choice) === view.get("box");
 
@@ -66,20 +74,17 @@
     height={120}
     {source}
     {query}
-    lines={({ times, volume = [] }) => ({
-      times,
-      series: LEVELS.map((level) => ({ ...level, values: volume.map((row) => number(row, level.name)) })),
-    })}
+    lines={volume}
   >
     {@render selections()}
   </ChartPanel>
 {:else}
   <Panel title="Latency" about={remarks.filter(Boolean).join("; ")}>
-    {#snippet menu()}<PanelMenu title="Latency" unit="µs" queries={[query]} />{/snippet}
+    {#snippet menu()}<PanelMenu title="Latency" unit="µs" queries={query && [query]} />{/snippet}
     <div class="heat">
       <ResourceView of={overview}>
-        {#snippet children({ heat, range, part })}
-          <div class="part"><ScannedPart {part} /></div>
+        {#snippet children({ heat, range, part_seconds })}
+          <div class="part"><ScannedPart seconds={part_seconds} /></div>
           <HeatMap
             heat={heat!}
             {range}

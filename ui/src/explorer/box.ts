@@ -1,7 +1,5 @@
 /** A selection within the explorer's chart, which the list is limited to and compared with the rest. */
 
-import { LOGS, sqlOf, type Signal } from "./signals";
-
 /** Every bound is optional. */
 export interface Box {
   /** Unix seconds. */
@@ -25,17 +23,4 @@ export function parseBox(text: string): Box | undefined {
   if (!found || !/\d|e/.test(text)) return undefined;
   const [from, to, , least, most] = found.slice(1).map((part) => (part ? Number(part) : undefined));
   return { from, to, least, most, onlyErrors: Boolean(found[3]) };
-}
-
-/** WHERE conditions for a selection. */
-export function boxConditions(signal: Signal, { from, to, least, most, onlyErrors }: Box = {}): string[] {
-  const duration = signal === LOGS ? "0" : sqlOf(signal, "duration");
-  return [
-    // Like the heat map's columns, filter by the end time.
-    from === undefined ? "" : `time >= ${from}`,
-    to === undefined ? "" : `time < ${to}`,
-    least === undefined ? "" : `${duration} >= ${least}`,
-    most === undefined ? "" : `${duration} < ${most}`,
-    onlyErrors ? signal.errors : "",
-  ].filter(Boolean);
 }

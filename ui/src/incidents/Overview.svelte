@@ -1,9 +1,7 @@
 <!-- Overview page: the health of each service over the time range, with its deployments. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { CONDITIONS } from "../shared/api/conditions";
   import { createResource } from "../shared/api/resource.svelte";
-  import { number, text } from "../shared/api/rows";
   import Table from "../shared/controls/Table.svelte";
   import { dateTime, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
@@ -14,24 +12,24 @@
   import { preferences } from "../shared/state/preferences.svelte";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import IncidentList from "./IncidentList.svelte";
-  import { histories, incidentLink, incidents, servicesStatement, type Range } from "./incidents";
+  import { activeServices, histories, incidentLink, incidents, type Range } from "./incidents";
   import Unchecked from "./Unchecked.svelte";
 
   const LISTED_MAX = 5;
-  /** Rows of metrics cover up to a minute, and arrive some seconds later. */
+  /** A minute, and the time until its last requests count. */
   const ROW_SECONDS = 75;
 
   const found = createResource(async (signal) => {
     const { time, filter } = view;
     const range = clock.range(time);
     const [services, all] = await Promise.all([
-      query(servicesStatement(time, filter), signal),
+      activeServices(time, filter, signal),
       incidents(range, signal),
     ]);
     const active = new Map(
-      services.rows.map((row) => [
-        text(row, "auto_service"),
-        { from: number(row, "first"), to: number(row, "last") + ROW_SECONDS },
+      services.services.map(({ name, first_minute, last_minute }) => [
+        name,
+        { from: first_minute, to: last_minute + ROW_SECONDS },
       ]),
     );
     const rows = histories(active, all, range, Boolean(filter));

@@ -3,8 +3,8 @@
 import { get } from "../shared/api/client";
 import { CONDITIONS, type Condition } from "../shared/api/conditions";
 import { zoneParameter } from "../shared/api/diagnosis";
-import type { Schema } from "../shared/api/types";
-import { source, where } from "../shared/filter/statement";
+import { getPage } from "../shared/api/page";
+import type { ResponseOf, Schema } from "../shared/api/types";
 import type { Time } from "../shared/state/url";
 import { view } from "../shared/state/view.svelte";
 
@@ -32,7 +32,6 @@ export interface History {
   latest?: Condition;
 }
 
-const SERVICES_MAX = 5_000;
 const severity = (state: Condition) => Object.keys(CONDITIONS).indexOf(state);
 
 export const incidentLink = (id: string) => view.link(`/incidents/${encodeURIComponent(id)}`);
@@ -53,10 +52,8 @@ export function status({ end, accepted, continued_in }: Incident): string {
   return continued_in ? "merged" : accepted ? "accepted" : "ended";
 }
 
-export const servicesStatement = (time: Time, filter: string) =>
-  `SELECT auto_service, min(time) AS first, max(time) AS last
-FROM ${source("application", filter)} ${where(time, filter)}
-GROUP BY auto_service HAVING Sum(request) > 0 LIMIT ${SERVICES_MAX}`;
+export const activeServices = (time: Time, filter: string, signal: AbortSignal) =>
+  getPage<ResponseOf<"active_services">>("/v1/services/active", time, filter, signal);
 
 /**
  * The services, the worst first. With `isFiltered`, those without requests are left out even if they had

@@ -1,66 +1,39 @@
 <!-- Service map. If there are too many services, they are grouped by namespace, host, region or similar. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { healthForMap } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
-  import ScannedPart, { partFinder } from "../shared/filter/ScannedPart.svelte";
-  import { callsNotes, queryRequests, rangeOf, withRates } from "../shared/filter/statement";
+  import ScannedPart, { readsAll } from "../shared/filter/ScannedPart.svelte";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
-  import { clock } from "../shared/state/clock.svelte";
   import type { Time } from "../shared/state/url";
   import { view } from "../shared/state/view.svelte";
-  import { withDeadCalls } from "./deadCalls";
   import ServiceMap from "./drawing/ServiceMap.svelte";
-  import {
-    ATTRIBUTES,
-    attributes,
-    callsStatement,
-    groupByKey,
-    loadCounts,
-    availableGroups,
-    buildGraph,
-    defaultGroup,
-    LABELS_MAX,
-  } from "./map";
+  import { buildGraph, groupName, LABELS_MAX, loadMap, toCall, withDeadCalls } from "./map";
   import MapSelection from "./MapSelection.svelte";
 
   const found = createResource(async (signal) => {
     const { time, filter } = view;
     const onlyErrors = view.get("only") === "errors";
-    const wanted = groupByKey(view.get("group"));
     const pending = healthForMap(time, filter, signal);
-    const run = (sql: string) => query(sql, signal);
-    const findPart = partFinder(run);
-    const counts = await loadCounts(run, (await findPart({ time, filter })) ?? time, filter);
-    const group = wanted ?? defaultGroup(counts);
-    const part = await findPart({ time, filter, pairs: group.tag });
-    const calls = await callsStatement(run, group, part ?? time, filter);
-    const range = rangeOf(calls, clock.settled(part ?? time));
-    const data = await queryRequests(run, calls, part ?? time, range, { isFiltered: Boolean(filter) });
-    const health = group.key === "service" ? await pending : undefined;
-    const all = withDeadCalls(withRates(data, range), health?.dead ?? []);
-    const graph = buildGraph(all, onlyErrors, health?.services);
-    return {
-      part,
-      group,
-      groups: availableGroups(counts, group),
-      ...graph,
-      notes: [...new Set([...graph.notes, ...callsNotes(calls), ...(health?.notes ?? [])])],
-    };
+    const map = await loadMap(time, filter, signal, view.get("group"), !readsAll());
+    const health = map.group === "service" ? await pending : undefined;
+    const calls = withDeadCalls(map.calls.map(toCall), health?.dead.map(toCall) ?? []);
+    const notes = [...new Set([...map.notes, ...(health?.notes ?? [])])];
+    return { ...map, ...buildGraph(calls, onlyErrors, health?.services), notes };
   });
 
-  const labels = createResource(async (signal) => attributes((await query(ATTRIBUTES, signal)).rows), {
-    live: false,
-  });
   const groupBy = (event: Event & { currentTarget: HTMLSelectElement }) =>
     view.set({ group: event.currentTarget.value || undefined, selected: undefined });
 
+  const part = $derived(found.data?.part_seconds);
   /** Stays the same object while the map is refreshed, so that the selection is not fetched twice. */
-  const partText = $derived(JSON.stringify(found.data?.part ?? null));
-  const shownTime = $derived((JSON.parse(partText) as Time | null) ?? view.time);
+  const shownTime = $derived.by((): Time => {
+    const { time } = view;
+    if (!part) return time;
+    return "last" in time ? { last: part } : { from: time.to - part, to: time.to };
+  });
 
   const selected = $derived(view.get("selected"));
   const select = (name: string) => view.linkHere({ selected: name === selected ? undefined : name });
@@ -68,26 +41,26 @@
 
 <Heading title="Map" />
 <ResourceView of={found}>
-  {#snippet children({ part, group, groups, boxes, calls, all })}
+  {#snippet children({ group, groups, attributes, boxes, calls, all })}
     <div class="choices">
       <nav aria-label="Group by">
-        {#each groups as { key, name } (key)}
+        {#each groups as key (key)}
           <a
             href={view.linkHere({ group: key, selected: undefined })}
-            aria-current={key === group.key ? "true" : undefined}
+            aria-current={key === group ? "true" : undefined}
           >
-            {name}
+            {groupName(key)}
           </a>
         {/each}
       </nav>
-      {#if labels.data?.length}
+      {#if attributes.length}
         <select
           aria-label="Group by a label or tag"
-          value={group.key.includes(".") ? group.key : ""}
+          value={group.includes(".") ? group : ""}
           onchange={groupBy}
         >
           <option value="">by label …</option>
-          {#each labels.data as name (name)}<option>{name}</option>{/each}
+          {#each attributes as name (name)}<option>{name}</option>{/each}
         </select>
       {/if}
       <a
@@ -99,7 +72,8 @@
       </a>
       <span class="quiet">
         {#if boxes.length < all}
-          Showing the top {boxes.length} of {all} {group.name.toLowerCase()}. Filter or group to see the rest.
+          Showing the top {boxes.length} of {all}
+          {groupName(group).toLowerCase()}. Filter or group to see the rest.
         {:else}
           <span class="roomy">
             Edges show the request rate (width) and errors (color),
@@ -108,7 +82,7 @@
         {/if}
       </span>
     </div>
-    <ScannedPart {part} />
+    <ScannedPart seconds={part} />
     <div class="beside">
       <Panel>
         {#if boxes.length}
@@ -120,7 +94,7 @@
         {/if}
       </Panel>
       {#if boxes.some(({ name }) => name === selected)}
-        {#key `${group.key}/${selected}`}
+        {#key `${group}/${selected}`}
           <MapSelection {group} time={shownTime} name={selected} {calls} close={select(selected)} />
         {/key}
       {/if}

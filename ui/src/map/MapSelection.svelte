@@ -1,31 +1,19 @@
 <!-- Details of the selected map box: metrics over time, callers and callees. -->
 <script lang="ts">
-  import { errorShare } from "../services/service";
-  import { query } from "../shared/api/client";
+  import { lines, loadTraffic } from "../services/service";
+  import { errorShare } from "../services/services";
   import { createResource } from "../shared/api/resource.svelte";
-  import { known, number } from "../shared/api/rows";
   import Chart from "../shared/charts/Chart.svelte";
-  import { quoted, term } from "../shared/filter/filter";
-  import {
-    bucketRequests,
-    bucketSeconds,
-    ERRORS,
-    hasClientTag,
-    rangeOf,
-    source,
-    where,
-    withRatesByTime,
-  } from "../shared/filter/statement";
+  import { term } from "../shared/filter/filter";
   import { amount, duration, percent } from "../shared/format";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
-  import { clock } from "../shared/state/clock.svelte";
   import type { Time } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
-  import { UNNAMED, type Call, type Group } from "./map";
+  import { UNNAMED, type Call } from "./map";
 
   interface Props {
-    group: Group;
+    group: string;
     time: Time;
     name: string;
     calls: Call[];
@@ -33,22 +21,17 @@
   }
   let { group, time, name, calls, close }: Props = $props();
 
-  const own = $derived(`\`${group.tag}_1\` = ${quoted(name === UNNAMED ? "" : name)}`);
-  const sql = $derived(`SELECT time(time, ${bucketSeconds(time, 60)}, 1, 0) AS t,
-  ${bucketRequests(bucketSeconds(time, 60))}, ${ERRORS}, Percentile(rrt, 0.95) AS delay
-FROM ${source("application", view.filter)} ${where(time, view.filter, own)} GROUP BY t ORDER BY t`);
-  const timeSeries = createResource(async (signal) => {
-    const range = rangeOf(sql, clock.settled(time));
-    return withRatesByTime(await query(sql, signal), range);
-  });
+  const traffic = createResource((signal) =>
+    loadTraffic(name === UNNAMED ? "" : name, time, view.filter, signal, { group }),
+  );
 
-  const isService = $derived(group.key === "service");
+  const isService = $derived(group === "service");
   const sides = $derived([
     { title: "Callers", calls: calls.filter((call) => call.server === name), other: "client" as const },
     { title: "Callees", calls: calls.filter((call) => call.client === name), other: "server" as const },
   ]);
   const inside = $derived(
-    view.link("/map", { filter: `${view.filter} ${term(group.key, name)}`.trim(), group: "service" }),
+    view.link("/map", { filter: `${view.filter} ${term(group, name)}`.trim(), group: "service" }),
   );
 </script>
 
@@ -68,32 +51,26 @@ FROM ${source("application", view.filter)} ${where(time, view.filter, own)} GROU
         <a href={inside}>Show services</a>
       {/if}
     </p>
-    <ResourceView of={timeSeries}>
-      {#snippet children({ rows })}
+    <ResourceView of={traffic}>
+      {#snippet children(loaded)}
+        {const rateName = $derived(loaded.is_outbound ? "outbound requests/s" : "requests/s")}
+        {const latencyName = $derived(`p95 latency, ${loaded.is_client_side ? "client" : "server"} side`)}
         <Chart
           label="Requests per second"
           height={96}
-          times={rows.map((row) => number(row, "t"))}
-          series={[{ name: "requests/s", values: rows.map((row) => known(row, "rate")) }]}
+          {...lines({ name: rateName, of: ({ rate }) => rate })(loaded)}
           format={amount}
         />
         <Chart
           label="Errors"
           height={96}
-          times={rows.map((row) => number(row, "t"))}
-          series={[{ name: "errors", values: rows.map(errorShare), color: "--bad" }]}
+          {...lines({ name: "errors", of: errorShare, color: "--bad" })(loaded)}
           format={percent}
         />
         <Chart
           label="Latency"
           height={96}
-          times={rows.map((row) => number(row, "t"))}
-          series={[
-            {
-              name: `p95 latency, ${hasClientTag(view.filter) ? "client" : "server"} side`,
-              values: rows.map((row) => known(row, "delay") || null),
-            },
-          ]}
+          {...lines({ name: latencyName, of: (figures) => figures.p95_us })(loaded)}
           format={duration}
         />
       {/snippet}

@@ -1,9 +1,9 @@
 <!-- A process's profile as a flame graph and a function table, optionally compared with a baseline. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import Flame from "../shared/charts/Flame.svelte";
+  import { sqlQuery } from "../shared/charts/query";
   import { createSource } from "../shared/charts/source.svelte";
   import Hints from "./Hints.svelte";
   import SearchBox from "../shared/controls/SearchBox.svelte";
@@ -17,8 +17,8 @@
   import { serviceLink, view } from "../shared/state/view.svelte";
   import FunctionTable from "./FunctionTable.svelte";
   import NoProfile from "./NoProfile.svelte";
-  import { ALL, chartQuery, seriesStatement, EVENTS, tree } from "./profiles";
-  import { timeSeries, EARLIER, earlier, frames, functions, matchedShare, total, type Frame } from "./stacks";
+  import { ALL, EVENTS, loadChart, tree } from "./profiles";
+  import { EARLIER, earlier, frames, functions, matchedShare, total, type Frame } from "./stacks";
 
   let { name }: { name: string } = $props();
 
@@ -28,9 +28,7 @@
   const host = $derived(view.get("host"));
   const selector = $derived({ name, host, event: event.key, filter: view.selector });
 
-  const busy = createSource(async (time, signal) =>
-    timeSeries((await query(seriesStatement(selector, time), signal)).rows, clock.settled(time)),
-  );
+  const busy = createSource((time, signal) => loadChart(selector, time, signal));
   // Not live: the query is expensive, and the graph should not change while being read.
   const load = async (signal: AbortSignal) => {
     const range = clock.range(view.time);
@@ -89,8 +87,8 @@
   height={116}
   unit={isOnCpu ? "percentunit" : "short"}
   source={busy}
-  lines={({ times, values }) => ({ times, series: [{ name: title, values }] })}
-  query={chartQuery(selector)}
+  lines={({ times, threads }) => ({ times, series: [{ name: title, values: threads }] })}
+  query={sqlQuery(busy.current.data?.panel_sql)}
 />
 
 <div class="choices">

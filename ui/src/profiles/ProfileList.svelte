@@ -1,53 +1,47 @@
 <!-- Processes, services or hosts, ranked by on-CPU or off-CPU time. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
-  import { noteLimit, number, text, type Row } from "../shared/api/rows";
+  import type { Schema } from "../shared/api/types";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
-  import { withRates } from "../shared/filter/statement";
   import { amount, percent } from "../shared/format";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
-  import { clock } from "../shared/state/clock.svelte";
   import { view } from "../shared/state/view.svelte";
   import NoProfile from "./NoProfile.svelte";
-  import { ALL, EVENTS, GROUPS, LISTED_MAX, listStatement } from "./profiles";
+  import { ALL, EVENTS, GROUPS, loadList } from "./profiles";
+
+  type Row = Schema["Profiled"];
 
   const event = $derived(EVENTS.find(({ key }) => key === view.get("event")) ?? EVENTS[0]!);
   const group = $derived(GROUPS.find(({ key }) => key === view.get("group")) ?? GROUPS[0]!);
   const host = $derived(view.get("host"));
-  const sql = $derived(
-    listStatement(group, { name: "", host, event: event.key, filter: view.selector }, view.time),
+  const found = createResource((signal) =>
+    loadList(group, { name: "", host, event: event.key, filter: view.selector }, view.time, signal),
   );
-  const found = createResource(async (signal) => {
-    const all = noteLimit(await query(sql, signal), LISTED_MAX, "busiest");
-    const { rows, notes } = withRates(all, clock.settled(view.time), "spent");
-    return { rows, notes, most: number(rows[0], "spent") || 1 };
-  });
 
   const isOnCpu = $derived(event.key === "on-cpu");
   const isHosts = $derived(group.key === "host");
   const link = (row: Row) =>
-    isHosts ? view.linkHere({ group: undefined, host: text(row, "name") }) : graph(text(row, "name"));
+    isHosts ? view.linkHere({ group: undefined, host: row.name }) : graph(row.name);
   const graph = (name: string) =>
     view.link(`/profiles/${encodeURIComponent(name)}`, { event: view.get("event"), host });
 
   const columns: Column<Row>[] = $derived([
-    { key: "name", name: "Name", by: (row) => text(row, "name") },
+    { key: "name", name: "Name", by: (row) => row.name },
     { key: "share", name: "", class: "roomy" },
     {
       key: "spent",
       name: isOnCpu ? "CPU" : "Threads",
       title: isOnCpu ? "Percent of one core, as in top" : "Average number of waiting threads",
       class: "number",
-      by: (row) => number(row, "spent"),
+      by: (row) => row.threads,
     },
     isHosts
-      ? { key: "many", name: "Processes", class: "number roomy", by: (row) => number(row, "processes") }
-      : { key: "many", name: "Hosts", class: "number roomy", by: (row) => number(row, "hosts") },
+      ? { key: "many", name: "Processes", class: "number roomy", by: (row) => row.processes }
+      : { key: "many", name: "Hosts", class: "number roomy", by: (row) => row.hosts },
   ]);
 </script>
 
@@ -78,21 +72,21 @@
   <a class="button" href={graph(ALL)}>Flame graph of all processes{host ? ` on ${host}` : ""}</a>
 </div>
 <ResourceView of={found}>
-  {#snippet children({ rows, most })}
+  {#snippet children({ rows, sql })}
     <Panel title={group.name} about="by {event.name} time" {sql}>
       {#if rows.length}
-        <Table label={group.name} {columns} {rows} key={(row) => text(row, "name")} order="-spent">
+        <Table label={group.name} {columns} {rows} key={(row) => row.name} order="-spent">
           {#snippet row(row)}
             <th scope="row">
-              {#if text(row, "name")}
-                <a href={link(row)}>{text(row, "name")}</a>
+              {#if row.name}
+                <a href={link(row)}>{row.name}</a>
               {:else}
                 <span class="quiet">Kernel, short-lived</span>
               {/if}
             </th>
-            <td class="roomy bar"><i style:width="{(number(row, 'spent') / most) * 100}%"></i></td>
-            <td class="number">{(isOnCpu ? percent : amount)(number(row, "rate") / 1e6)}</td>
-            <td class="number roomy">{number(row, isHosts ? "processes" : "hosts")}</td>
+            <td class="roomy bar"><i style:width="{(row.threads / (rows[0]?.threads || 1)) * 100}%"></i></td>
+            <td class="number">{(isOnCpu ? percent : amount)(row.threads)}</td>
+            <td class="number roomy">{isHosts ? row.processes : row.hosts}</td>
           {/snippet}
         </Table>
       {:else}

@@ -1,10 +1,9 @@
 /** Profiling queries. stacks.ts turns the results into flame graphs and tables. */
 
 import { post } from "../shared/api/client";
+import { explore, pageRequest } from "../shared/api/page";
 import type { ResponseOf } from "../shared/api/types";
-import { seriesQuery } from "../shared/charts/query";
-import { conditions as filterConditions, quoted } from "../shared/filter/filter";
-import { bucketSeconds, where } from "../shared/filter/statement";
+import { term } from "../shared/filter/filter";
 import type { Time } from "../shared/state/url";
 import { settingHints } from "./settingHints";
 import type { Range, Tree } from "./stacks";
@@ -35,41 +34,20 @@ export interface ProfileSelector {
   filter?: string;
 }
 
-function conditions({ name, host, filter = "" }: ProfileSelector): string[] {
-  const own = `(app_service = ${quoted(name)} OR auto_service = ${quoted(name)})`;
-  return [
-    ...(name && name !== ALL ? [own] : []),
-    ...(host ? [`host = ${quoted(host)}`] : []),
-    ...filterConditions(filter),
-  ];
-}
+const nameOf = ({ name }: ProfileSelector) => (name === ALL ? "" : name);
+const filterOf = ({ host, filter = "" }: ProfileSelector) => `${filter} ${host && term("host", host)}`.trim();
 
-export const LISTED_MAX = 1_000;
+const requestOf = (selector: ProfileSelector, time: Time) => ({
+  ...pageRequest(time, filterOf(selector)),
+  event: selector.event,
+  name: nameOf(selector),
+});
 
-export function listStatement(group: Group, selector: ProfileSelector, time: Time): string {
-  const event = `profile_event_type = ${quoted(selector.event)}`;
-  return `SELECT ${group.tag} AS name, Sum(profile_value) AS spent, Uniq(app_service) AS processes,
-  Uniq(host) AS hosts, min(time) AS first
-FROM in_process ${where(time, "", event, ...conditions(selector))}
-GROUP BY name ORDER BY spent DESC LIMIT ${LISTED_MAX}`;
-}
+export const loadList = (group: Group, selector: ProfileSelector, time: Time, signal: AbortSignal) =>
+  explore("profiles", { ...requestOf(selector, time), group: group.tag }, signal);
 
-/** Rows aggregate five seconds of samples, so narrower buckets would have gaps. */
-const BUCKET_SECONDS_MIN = 10;
-
-export function seriesStatement(selector: ProfileSelector, time: Time): string {
-  const width = Math.max(bucketSeconds(time, 90), BUCKET_SECONDS_MIN);
-  const event = `profile_event_type = ${quoted(selector.event)}`;
-  return `SELECT time(time, ${width}, 1, 0) AS t, Sum(profile_value) AS spent
-FROM in_process ${where(time, "", event, ...conditions(selector))} GROUP BY t ORDER BY t`;
-}
-
-export const chartQuery = (selector: ProfileSelector) =>
-  seriesQuery({
-    metrics: "PerSecond(Sum(profile_value)) / 1000000 AS threads",
-    table: "in_process",
-    more: [`profile_event_type = ${quoted(selector.event)}`, ...conditions(selector)],
-  });
+export const loadChart = (selector: ProfileSelector, time: Time, signal: AbortSignal) =>
+  explore("profile_chart", requestOf(selector, time), signal);
 
 export async function tree(
   selector: ProfileSelector,
@@ -77,7 +55,8 @@ export async function tree(
   signal: AbortSignal,
 ): Promise<Tree & { hints: string[] }> {
   const body = {
-    tag_filter: conditions(selector).join(" AND "),
+    app_service: nameOf(selector),
+    filter: filterOf(selector),
     profile_event_type: selector.event,
     time_start: Math.floor(from),
     time_end: Math.ceil(to),

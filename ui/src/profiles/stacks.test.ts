@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { timeSeries, earlier, frames, functions, matchedShare, type Tree } from "./stacks";
+import { earlier, frames, functions, matchedShare, type Tree } from "./stacks";
 
 /** One CPU second, in microseconds. */
 const S = 1e6;
@@ -72,8 +72,3 @@ test.each([
 ])("parses the baseline from the URL: %s", (text, expected) =>
   expect(earlier({ from: 200, to: 300 }, text)).toEqual(expected),
 );
-
-test("partial buckets are dropped", () => {
-  const rows = [90, 100, 110].map((t) => ({ t, spent: 5_000_000 }));
-  expect(timeSeries(rows, { from: 95, to: 115 })).toEqual({ times: [100], values: [0.5] });
-});

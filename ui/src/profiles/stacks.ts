@@ -1,6 +1,5 @@
 /** Converts call trees to flame graphs and function tables. */
 
-import type { Row } from "../shared/api/rows";
 import { firstEndingAfter, type Box, type Rows } from "../shared/charts/flame";
 import { parseDuration } from "../shared/state/url";
 
@@ -189,15 +188,4 @@ export function matchedShare(rows: Rows<Frame>, isMatch: (frame: Frame) => boole
 function isWithin(covered: Frame[], { from }: Frame): boolean {
   const above = covered[firstEndingAfter(covered, from)];
   return above !== undefined && above.from <= from;
-}
-
-/** Average number of busy CPUs (or blocked threads) per time bucket. */
-export function timeSeries(rows: Row[], { from, to }: Range): { times: number[]; values: number[] } {
-  const times = rows.map((row) => Number(row.t));
-  const width = times.length > 1 ? times[1]! - times[0]! : to - from;
-  const shown = rows.filter((row) => Number(row.t) >= from && Number(row.t) + width <= to);
-  return {
-    times: shown.map((row) => Number(row.t)),
-    values: shown.map((row) => Number(row.spent) / width / 1e6),
-  };
 }

@@ -1,21 +1,18 @@
 <!--
   Service page: health and charts of requests, and below them one tab of details. Each tab has its own
-  queries, so the page's cost follows what it shows.
+  requests, so the page's cost follows what it shows.
 -->
 <script lang="ts">
   import { processCharts } from "../hosts/usage";
   import UsagePanel from "../hosts/UsagePanel.svelte";
-  import { query } from "../shared/api/client";
   import { CONDITIONS } from "../shared/api/conditions";
   import { diagnose, unlisted, type Diagnosis } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
-  import { number, text, known, type Row } from "../shared/api/rows";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import { createSource } from "../shared/charts/source.svelte";
   import Health from "../shared/controls/Health.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
   import { term, withTerm } from "../shared/filter/filter";
-  import { hasClientTag, rangeOf, withRatesByTime } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -24,7 +21,7 @@
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
   import * as service from "./service";
-  import { latencyAccuracy, NOTHING } from "./services";
+  import { clientErrors, latencyAccuracy, serverErrors } from "./services";
   import ServiceTags from "./ServiceTags.svelte";
   import CallerLatency from "./tabs/CallerLatency.svelte";
   import LatestLogs from "./tabs/LatestLogs.svelte";
@@ -33,50 +30,39 @@
   import SettingHints from "./tabs/SettingHints.svelte";
 
   const name = view.subject;
-  const sql = $derived(service.statements(name, view.time, view.filter));
 
   const diagnosis = createResource((signal) => diagnose(view.time, signal, name));
 
   /** Inbound requests, or outbound requests for a pure client. */
-  const traffic = createSource(async (time, signal) => {
-    const { served, sent } = service.statements(name, time, view.filter);
-    const range = clock.settled(time);
-    const data = await query(served, signal);
-    const hasRequests = (row: Row) => number(row, "requests") > 0;
-    const isServer = data.rows.some(hasRequests);
-    const all = isServer ? data : await query(sent, signal);
-    // The charts leave out a bucket that has just begun, which may have all requests of a new service.
-    return {
-      ...withRatesByTime(all, rangeOf(served, range)),
-      isServer,
-      isEmpty: !all.rows.some(hasRequests),
-      hasPending: data.rows.some((row) => number(row, "waiting") > 0),
-    };
-  });
-  const timeSeries = traffic.current;
+  const traffic = createSource((time, signal) => service.loadTraffic(name, time, view.filter, signal));
+  const loaded = $derived(traffic.current.data);
+  /** The position of the last point with requests, or -1. */
+  const lastActive = $derived(loaded?.points.findLastIndex(({ figures }) => figures.requests > 0) ?? -1);
   /** A pure client has none. */
   const health = $derived.by((): Diagnosis["services"][number] | undefined => {
     // Of several services with this name, the worst is first.
     const listed = diagnosis.data?.services[0];
-    if (listed || !diagnosis.data || !timeSeries.data?.isServer) return listed;
-    const { rows } = timeSeries.data;
-    const next = rows[rows.findLastIndex((row) => number(row, "requests") > 0) + 1];
-    return { service: name, state: unlisted(diagnosis.data, next ? number(next, "t") : Infinity) };
+    if (listed || !diagnosis.data || !loaded || loaded.is_outbound || lastActive < 0) return listed;
+    return {
+      service: name,
+      state: unlisted(diagnosis.data, loaded.points[lastActive + 1]?.time ?? Infinity),
+    };
   });
-  const direction = $derived(timeSeries.data?.isServer === false ? "outbound" : "");
-  const isClientSide = $derived(Boolean(direction) || hasClientTag(view.filter));
-  const ownSide = $derived(`${hasClientTag(view.filter) ? "client" : "server"}-side latency`);
-  const queries = $derived(service.chartQueries(name, view.filter, !direction));
-  const hasPending = $derived(Boolean(timeSeries.data?.hasPending));
-  const pending = createSource(async (time, signal) =>
-    hasPending ? query(service.statements(name, time, view.filter).pending, signal) : NOTHING,
-  );
+  const direction = $derived(loaded?.is_outbound ? "outbound" : "");
+  const ownSide = $derived(`${loaded?.is_client_side && !direction ? "client" : "server"}-side latency`);
+  const hasPending = $derived(Boolean(loaded?.pending.length));
+  const query = (chart: keyof service.Traffic["charts"]) =>
+    loaded && { language: "sql" as const, text: loaded.charts[chart] };
+  const pendingLines = ({ pending }: service.Traffic) => ({
+    times: pending.map(({ time }) => time),
+    series: [{ name: "requests", color: "--warn", values: pending.map((point) => point.pending) }],
+  });
 
   /** It follows only the first result, so that no zoom or refresh changes the tab. */
   let defaultTab = $state<service.Tab>();
   $effect(() => {
     // A pure client has no endpoints.
-    if (timeSeries.data?.isEmpty === false) defaultTab ??= direction ? "dependencies" : "endpoints";
+    if (lastActive >= 0) defaultTab ??= direction ? "dependencies" : "endpoints";
   });
   const tab = $derived(service.parseTab(view.get("tab")) ?? defaultTab ?? "endpoints");
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
@@ -85,12 +71,13 @@
   );
 
   /** The service neither received nor sent any requests. */
-  const isSilent = $derived(!hasPending && timeSeries.data?.isEmpty);
+  const isSilent = $derived(loaded && !hasPending && lastActive < 0);
 
   const own = $derived(withTerm(view.filter, term("server", name)));
   const requestsOf = (filter: string) => view.link("/requests", { filter });
   /** Keeps the tab, so that a chain of calls can be followed. */
-  const peerLink = (column: string) => (row: Row) => serviceLink(text(row, column), { tab });
+  const peerLink = (peer: service.Naming) => serviceLink(peer.name, { tab });
+  const ownLink = ({ terms }: service.Naming) => requestsOf(`${own} ${terms}`);
 </script>
 
 <Heading title={name}>
@@ -112,7 +99,7 @@
 </Heading>
 <ServiceTags service={name} />
 <!-- If the charts fail too, their error messages are enough. -->
-{#if !timeSeries.failure && (diagnosis.data || diagnosis.failure)}
+{#if !traffic.current.failure && (diagnosis.data || diagnosis.failure)}
   <ResourceView of={diagnosis}>
     {#snippet children({ findings })}<Findings {findings} />{/snippet}
   </ResourceView>
@@ -127,7 +114,7 @@
     </Panel>
   </div>
   <SettingHints service={name} />
-  <div class="row"><Network sql={sql.network} /></div>
+  <div class="row"><Network service={name} /></div>
   <LatestLogs filter={logFilter} />
 {:else}
   <div class="charts">
@@ -136,8 +123,8 @@
       about="{direction} per second"
       label="Requests per second"
       source={traffic}
-      lines={service.lines({ name: "requests/s", of: (row) => known(row, "rate") })}
-      query={queries.requests}
+      lines={service.lines({ name: "requests/s", of: ({ rate }) => rate })}
+      query={query("requests")}
     />
     <ChartPanel
       title="Errors"
@@ -146,31 +133,31 @@
       unit="percentunit"
       source={traffic}
       lines={service.lines(
-        { name: "server, timeout", of: service.serverErrors, color: "--bad" },
-        { name: "client", of: service.clientErrors, color: "--warn" },
+        { name: "server, timeout", of: serverErrors, color: "--bad" },
+        { name: "client", of: clientErrors, color: "--warn" },
       )}
-      query={queries.errors}
+      query={query("errors")}
     />
     <ChartPanel
       title="Latency"
-      about="{direction} {isClientSide ? 'client side' : 'server side'} {latencyAccuracy(view.filter)}"
+      about="{direction} {loaded?.is_client_side ? 'client' : 'server'} side {latencyAccuracy(loaded)}"
       unit="µs"
       source={traffic}
       lines={service.lines(
-        { name: "p99", of: (row) => known(row, "p99"), color: "--series-4" },
-        { name: "p95", of: (row) => known(row, "p95"), color: "--series-1" },
-        { name: "p50", of: (row) => known(row, "p50"), color: "--series-3" },
+        { name: "p99", of: (figures) => figures.p99_us, color: "--series-4" },
+        { name: "p95", of: (figures) => figures.p95_us, color: "--series-1" },
+        { name: "p50", of: (figures) => figures.p50_us, color: "--series-3" },
       )}
-      query={queries.latency}
+      query={query("latency")}
     />
     {#if hasPending}
       <ChartPanel
         title="Pending"
         about="requests waiting 10 s or more"
         label="Pending requests"
-        source={pending}
-        lines={service.lines({ name: "requests", of: (row) => known(row, "waiting"), color: "--warn" })}
-        query={queries.pending}
+        source={traffic}
+        lines={pendingLines}
+        query={query("pending")}
       />
     {/if}
   </div>
@@ -190,22 +177,20 @@
       <MetricsTable
         title="Endpoints"
         about={ownSide}
-        sql={sql.endpoints}
+        service={name}
         by="endpoint"
-        beside="beside"
-        extend={service.endpointRow}
-        link={(row) => requestsOf(`${own} ${text(row, "terms")}`)}
+        naming={service.endpointRow}
+        link={ownLink}
       />
     {:else if tab === "instances"}
       <div class="row">
         <MetricsTable
           title="Instances"
           about={ownSide}
-          sql={sql.instances}
-          extend={service.instance}
+          service={name}
           by="instance"
-          beside="host"
-          link={(row) => requestsOf(`${own} ${text(row, "filter")}`)}
+          naming={service.instanceRow}
+          link={ownLink}
         />
       </div>
       <div class="charts">
@@ -217,23 +202,25 @@
         <MetricsTable
           title="Callers"
           about="client-side latency"
-          sql={sql.callers}
+          service={name}
           by="caller"
           nothing="No callers in this time range"
-          link={peerLink("caller")}
+          naming={service.peerRow}
+          link={peerLink}
         />
         <MetricsTable
           title="Callees"
           about="client-side latency"
-          sql={sql.callees}
+          service={name}
           by="callee"
           nothing="No callees in this time range"
-          link={peerLink("callee")}
+          naming={service.peerRow}
+          link={peerLink}
         />
       </div>
-      {#if timeSeries.data && !isClientSide}<CallerLatency service={name} />{/if}
+      {#if loaded && !loaded.is_client_side}<CallerLatency service={name} />{/if}
     {:else if tab === "network"}
-      <Network sql={sql.network} />
+      <Network service={name} />
     {:else}
       <LatestLogs filter={logFilter} />
     {/if}

@@ -1,9 +1,8 @@
 <!-- A service's resource tags. Clicking a namespace or label lists all services that have it. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import { view } from "../shared/state/view.svelte";
-  import { loadTags } from "./tags";
+  import { loadTags, tagGroups } from "./service";
 
   interface Props {
     service: string;
@@ -14,7 +13,7 @@
   const SHOWN = 12;
 
   const found = createResource(
-    (signal) => loadTags((sql) => query(sql, signal), service, view.time, view.filter),
+    async (signal) => tagGroups((await loadTags(service, view.time, view.filter, signal)).tags),
     { live: false },
   );
 </script>

@@ -1,6 +1,5 @@
 <!-- Landing page: what is wrong and why, then all services with their health and figures, worst first. -->
 <script lang="ts">
-  import { query } from "../shared/api/client";
   import { CONDITIONS, type Condition } from "../shared/api/conditions";
   import { diagnose, formerCalls, unlisted } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
@@ -8,26 +7,25 @@
   import Health from "../shared/controls/Health.svelte";
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
-  import ScannedPart, { partFinder } from "../shared/filter/ScannedPart.svelte";
+  import ScannedPart, { readsAll } from "../shared/filter/ScannedPart.svelte";
   import { amount, duration, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
-  import { clock } from "../shared/state/clock.svelte";
-  import type { Time } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
-  import { callersHeading, findingsAbout, latencyAccuracy, loadServices, type Service } from "./services";
+  import {
+    errorShare,
+    findingsAbout,
+    latencyAccuracy,
+    loadServices,
+    NO_REQUESTS,
+    stateOf,
+    type Service,
+  } from "./services";
 
-  const found = createResource<{ active: Service[]; part?: Time }>(async (signal, early) => {
-    const { time, filter } = view;
-    const run = (sql: string) => query(sql, signal);
-    const part = await partFinder(run)({ time, filter });
-    const read = { time: part ?? time, filter };
-    const range = clock.settled(read.time);
-    return { part, ...(await loadServices(run, read, range, (active) => early({ active, part }))) };
-  });
+  const found = createResource((signal) => loadServices(view.time, view.filter, signal, !readsAll()));
 
   const diagnosis = createResource(async (signal) => {
     const { time, filter } = view;
@@ -42,16 +40,16 @@
   function withHealth(active: Service[]): Listed[] {
     const { services = [], former = [] } = diagnosis.data ?? {};
     const health = new Map(services.map((it, at) => [it.service, { ...it, at }]));
-    const gone = [...Map.groupBy(former, ({ server }) => `${server}`)]
+    const gone = [...Map.groupBy(former, ({ server }) => server)]
       .filter(([name]) => !active.some((service) => service.name === name))
       .map(([name, calls]) =>
         withoutRequests(
           name,
-          calls.map(({ client }) => `${client}`),
+          calls.map(({ client }) => client),
         ),
       );
     return [...active, ...gone].map((service) => {
-      const usual = diagnosis.data && unlisted(diagnosis.data, service.lastRequest);
+      const usual = diagnosis.data && unlisted(diagnosis.data, service.last_minute + 59);
       const { state = usual, reason, at } = health.get(service.name) ?? {};
       const rank = state === "healthy" ? services.length + 1 : (at ?? services.length);
       return { ...service, condition: state, reason, rank };
@@ -59,43 +57,50 @@
   }
 
   const withoutRequests = (name: string, callers: string[]): Service => ({
-    ...{ name, kind: "", protocols: "", instances: 0, rate: 0, errors: 0, serverErrors: 0, state: "fine" },
-    ...{ hasPending: false, lastRequest: 0, p50: null, p95: null, timeSeries: [] },
+    ...{
+      name,
+      figures: NO_REQUESTS,
+      protocols: [],
+      instances: 0,
+      has_pending: false,
+      last_minute: 0,
+      rates: [],
+    },
     callers: callers.slice(0, 3),
-    callersCount: callers.length,
+    callers_count: callers.length,
   });
 
   const TONES = { failing: "bad", errors: "warn", fine: "quiet", unknown: "quiet" };
 
   // Sort by the displayed precision, so that tiny changes do not reorder rows.
-  const steady = (value: number | null) => (value === null ? null : Number(value.toPrecision(3)));
+  const steady = (value: number | null = null) => (value === null ? null : Number(value.toPrecision(3)));
 
   const columns: Column<Listed>[] = $derived([
     { key: "name", name: "Service", by: (row) => row.name },
     { key: "health", name: "Health", by: (row) => row.rank },
-    { key: "protocol", name: "Protocol", class: "roomy", by: (row) => row.protocols },
+    { key: "protocol", name: "Protocol", class: "roomy", by: (row) => row.protocols.join() },
     { key: "course", name: "", class: "roomy" },
-    { key: "rate", name: "Requests/s", class: "number roomy", by: (row) => steady(row.rate) },
-    { key: "errors", name: "Errors", class: "number", by: (row) => steady(row.errors) },
+    { key: "rate", name: "Requests/s", class: "number roomy", by: (row) => steady(row.figures.rate) },
+    { key: "errors", name: "Errors", class: "number", by: (row) => steady(errorShare(row.figures)) },
     {
       key: "p50",
       name: "p50",
       class: "number roomy",
-      title: `Median latency ${latencyAccuracy(view.filter)}`,
-      by: (row) => steady(row.p50),
+      title: `Median latency ${latencyAccuracy(found.data)}`,
+      by: (row) => steady(row.figures.p50_us),
     },
     {
       key: "p95",
       name: "p95",
       class: "number",
-      title: `95th percentile latency ${latencyAccuracy(view.filter)}`,
-      by: (row) => steady(row.p95),
+      title: `95th percentile latency ${latencyAccuracy(found.data)}`,
+      by: (row) => steady(row.figures.p95_us),
     },
     {
       key: "callers",
-      ...callersHeading(view.time, view.filter, found.data?.active ?? []),
+      name: found.data?.callers_seconds ? "Callers (last hour)" : "Callers",
       class: "roomy",
-      by: (row) => -row.callersCount,
+      by: (row) => -row.callers_count,
     },
   ]);
 </script>
@@ -106,8 +111,8 @@
   <ResourceView of={diagnosis}>
     {#snippet children({ findings })}
       {const shown = $derived(
-        view.filter && !found.data?.part
-          ? findingsAbout(findings, withHealth(found.data?.active ?? []))
+        view.filter && !found.data?.part_seconds
+          ? findingsAbout(findings, withHealth(found.data?.services ?? []))
           : findings,
       )}
       <Findings findings={shown} />
@@ -120,12 +125,12 @@
   </ResourceView>
 {/if}
 <ResourceView of={found}>
-  {#snippet children({ active, part })}
-    {const all = $derived(withHealth(active))}
-    <ScannedPart {part} />
+  {#snippet children({ services, part_seconds })}
+    {const all = $derived(withHealth(services))}
+    <ScannedPart seconds={part_seconds} />
     {#if all.length === 0}
       <Panel>
-        <Empty title="No requests in this {part ? 'part of the ' : ''}time range">
+        <Empty title="No requests in this {part_seconds ? 'part of the ' : ''}time range">
           <p>
             Services appear a few seconds after their first request.
             <a href={view.link("/add-data")}>Add data</a>
@@ -155,36 +160,37 @@
           label="Services"
           {columns}
           rows={all.filter((service) => !view.get("state") || service.condition === view.get("state"))}
-          key={(service) => `${service.kind}/${service.name}`}
+          key={(service) => service.name}
           order="health"
         >
           {#snippet row(service)}
             {const condition = $derived(service.condition && CONDITIONS[service.condition])}
+            {const { figures } = $derived(service)}
             <th scope="row">
               <span class="name">
                 <Health state={condition?.light ?? "unknown"} words="" />
                 <a href={serviceLink(service.name)}>{service.name || "(unknown)"}</a>
                 {#if service.instances > 1}<span class="quiet">×{service.instances}</span>{/if}
-                {#if service.hasPending}
+                {#if service.has_pending}
                   <span class="warn" title="Requests waited for a response for 10 s or more">pending</span>
                 {/if}
               </span>
             </th>
             <td class={TONES[condition?.light ?? "unknown"]} title={service.reason}>{condition?.name}</td>
-            <td class="roomy quiet">{service.protocols}</td>
-            <td class="roomy"><Sparkline values={service.timeSeries} /></td>
-            <td class="number roomy">{amount(service.rate)}</td>
-            <td class={["number", { failing: "bad", errors: "warn", fine: "" }[service.state]]}>
-              {service.errors ? percent(service.errors) : service.rate ? "0" : "–"}
+            <td class="roomy quiet">{service.protocols.join(", ")}</td>
+            <td class="roomy"><Sparkline values={service.rates} /></td>
+            <td class="number roomy">{amount(figures.rate)}</td>
+            <td class={["number", { failing: "bad", errors: "warn", fine: "" }[stateOf(figures)]]}>
+              {errorShare(figures) ? percent(errorShare(figures)) : figures.rate ? "0" : "–"}
             </td>
-            <td class="number roomy">{duration(service.p50)}</td>
-            <td class="number">{duration(service.p95)}</td>
+            <td class="number roomy">{duration(figures.p50_us ?? null)}</td>
+            <td class="number">{duration(figures.p95_us ?? null)}</td>
             <td class="roomy callers">
               {#each service.callers as caller, at (caller)}
                 {at ? ", " : ""}<a href={serviceLink(caller)}>{caller}</a>
               {/each}
-              {#if service.callersCount > service.callers.length}
-                <span class="quiet">+{service.callersCount - service.callers.length}</span>
+              {#if service.callers_count > service.callers.length}
+                <span class="quiet">+{service.callers_count - service.callers.length}</span>
               {/if}
             </td>
           {/snippet}

@@ -1,58 +1,21 @@
-import { expect, test } from "vitest";
+import { expect, test, vi } from "vitest";
 
 import type { Finding } from "../shared/api/diagnosis";
-import type { Row } from "../shared/api/rows";
-import { endpointRow } from "./service";
-import { callersHeading, findingsAbout, loadServices, services, stateOf, type Service } from "./services";
+import { endpointRow, instanceRow, tagGroups } from "./service";
+import { findingsAbout, NO_REQUESTS, stateOf } from "./services";
 
-const answer = (rows: Row[]) => ({ columns: [], rows, notes: [] });
-
-test("joins a service's totals, latency and time series", () => {
-  const figures = { auto_service: "shop", kind: "process", protocols: "HTTP,gRPC", first: 0, p50: 7, p95: 9 };
-  const [shop] = services(
-    [
-      answer([{ ...figures, requests: 1_000, errors: 20, server_errors: 10, timeouts: 10, waiting: 1 }]),
-      answer([0, 10, 20].map((t) => ({ t, auto_service: "shop", requests: t }))),
-      answer([{ auto_service_1: "shop", callers: "web,cron", callers_count: 5 }]),
-      answer([{ auto_service: "shop", instances: 2 }]),
-    ],
-    { from: 0, to: 100 },
-  );
-  expect(shop).toMatchObject({
-    name: "shop",
-    protocols: "HTTP, gRPC",
-    instances: 2,
-    rate: 10,
-    errors: 0.03,
-    state: "errors",
-    hasPending: true,
-    p50: 7,
-    p95: 9,
-    callers: ["web", "cron"],
-    callersCount: 5,
-    timeSeries: [1, 2],
-  });
-});
+vi.mock("../shared/api/client", () => ({}));
 
 test.each([
-  ["a,b", 1, ["a,b"]],
-  ["a,a,web", 2, []],
-  ["a,a,web", 7, ["a", "web"]],
-])("the callers %s, of %d, are not split into more than there are", (callers, callers_count, expected) => {
-  const [shop, none] = [{ auto_service: "shop", auto_service_1: "shop", callers, callers_count }, answer([])];
-  const [service] = services([answer([shop]), none, answer([shop]), none], { from: 0, to: 1 });
-  expect(service!.callers).toEqual(expected);
+  [0, 0, 0, "fine"],
+  [5, 0, 0, "fine"],
+  [20, 0, 0, "errors"],
+  [0, 2, 0, "errors"],
+  [0, 3, 3, "failing"],
+])("%d client errors, %d server errors and %d timeouts in 100: %s", (client, server, timeouts, state) => {
+  const figures = { ...NO_REQUESTS, requests: 100, client_errors: client, server_errors: server, timeouts };
+  expect(stateOf(figures)).toBe(state);
 });
-
-test.each([
-  [0, 0, "fine"],
-  [0.05, 0, "fine"],
-  [0.2, 0, "errors"],
-  [0.02, 0.02, "errors"],
-  [0.06, 0.06, "failing"],
-])("%s errors, %s of them the server's: %s", (errors, serverErrors, state) =>
-  expect(stateOf(errors, serverErrors)).toBe(state),
-);
 
 test("a filtered list has the findings that its services cause or suffer from", () => {
   const finding = (service: string, ...affected: string[]) => ({ service, affected }) as Finding;
@@ -60,52 +23,36 @@ test("a filtered list has the findings that its services cause or suffer from", 
   expect(findingsAbout(all, [{ name: "shop" }])).toEqual(all.slice(0, 2));
 });
 
-test("the query for callers costs no more than the list that it completes", async () => {
-  const callers = async (last: number, filter: string, requests = 1) => {
-    const sent: string[] = [];
-    const query = async (sql: string) => (
-      sent.push(sql),
-      answer([{ auto_service: "it's", first: 0, requests }])
-    );
-    await loadServices(query, { time: { last }, filter }, { from: 0, to: last });
-    return sent.find((sql) => sql.includes("AS callers"));
-  };
-  expect(await callers(900, "")).not.toMatch(/closedUntil| IN /);
-  expect(await callers(900, "", 1e7)).toContain("closedUntil()");
-  expect(await callers(900, "it")).toContain("auto_service_1 IN ('it\\'s')");
-  expect(await callers(86_400, "namespace=shop")).toContain("now() - 86400");
-  expect(await callers(86_400, "host=a")).toContain("now() - 3600");
-});
-
-test.each([
-  ["host=a", "application", true],
-  ["code=5xx", "requests", true],
-  ["", "`application.1m`", false],
-  ["-endpoint=/health", "`application.1m`", false],
-  ["-client=a", "`application_map.1m`", false],
-])("instances with the filter '%s' come from %s", async (filter, table, isWithFigures) => {
-  const sent: string[] = [];
-  const query = async (sql: string) => (sent.push(sql), answer([]));
-  await loadServices(query, { time: { last: 900 }, filter }, { from: 0, to: 900 });
-  const sql = sent.find((it) => it.includes("AS instances"))!;
-  expect([sql.includes(`FROM ${table} `), sql.includes("AS p95")]).toEqual([true, isWithFigures]);
-});
-
-test.each([
-  [900, "", 1, "Callers"],
-  [900, "", 1e4, "Callers (delayed)"],
-  [300, "", 1e4, "Callers"],
-  [86_400, "", 1e4, "Callers"],
-  [86_400, "host=a", 1, "Callers (last hour)"],
-  [86_400, "host=a", 1e4, "Callers (last hour, delayed)"],
-])("%d s with the filter '%s' at %d requests per second: %s", (last, filter, rate, name) =>
-  expect(callersHeading({ last }, filter, [{ rate } as Service]).name).toBe(name),
-);
-
 test.each([
   ["DELETE", "/orders/*", "DELETE /orders/*", "", "endpoint=/orders/* method=DELETE"],
   ["", "/cart", "/cart", "", "endpoint=/cart"],
   ["QUERY", "COMMIT", "COMMIT", "QUERY", "endpoint=COMMIT method=QUERY"],
-])("an endpoint is named with its method %j", (request_type, path, endpoint, beside, terms) => {
-  expect(endpointRow({ request_type, endpoint: path })).toEqual({ endpoint, beside, terms });
+])("an endpoint is named with its method %j", (method, endpoint, name, beside, terms) => {
+  expect(endpointRow({ method, endpoint })).toEqual({ name, beside, terms });
+});
+
+test.each([
+  [{ host: "a", ip: "::1", port: "80" }, "[::1]:80", "host_1=a ip_1=::1 port=80"],
+  [{ host: "a", pod: "web-1", ip: "10.0.0.1", port: "80" }, "web-1", "pod_1=web-1 ip_1=10.0.0.1 port=80"],
+  [{ instance: "worker-7", ip: "::", port: "0" }, "worker-7", "auto_instance_1=worker-7"],
+])("the instance %j is named %s", (tags, name, terms) =>
+  expect(instanceRow(tags)).toMatchObject({ name, terms }),
+);
+
+test("tags and labels link to the services that have them", () => {
+  const tags = [
+    { tag: "pod_ns", values: ["shop"] },
+    { tag: "k8s.label", label: "app", values: ["web"] },
+    { tag: "k8s.label", label: "track", values: ["old"] },
+  ];
+  expect(tagGroups(tags)).toEqual([
+    { name: "Namespace", values: [{ text: "shop", filter: "pod_ns=shop" }] },
+    {
+      name: "Labels",
+      values: [
+        { text: "app=web", filter: "k8s.label.app=web" },
+        { text: "track=old", filter: "k8s.label.track=old" },
+      ],
+    },
+  ]);
 });

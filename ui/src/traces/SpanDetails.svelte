@@ -1,25 +1,17 @@
 <!-- Details of one span, including how it was linked to its parent. -->
 <script lang="ts">
   import { requestTitle } from "../explorer/signals";
-  import { query } from "../shared/api/client";
+  import { explore } from "../shared/api/page";
   import { createResource } from "../shared/api/resource.svelte";
-  import { known, text, type Row } from "../shared/api/rows";
+  import { known, number, text, type Row } from "../shared/api/rows";
   import Copy from "../shared/controls/Copy.svelte";
   import { term } from "../shared/filter/filter";
   import Value from "../shared/filter/Value.svelte";
   import { bytes, dateTime, duration, offset } from "../shared/format";
   import { preferences } from "../shared/state/preferences.svelte";
   import { serviceLink, view } from "../shared/state/view.svelte";
-  import SpanLinks from "./SpanLinks.svelte";
-  import {
-    attributes,
-    EXTRAS,
-    extrasStatement,
-    REASONS,
-    serverObservation,
-    serverTime,
-    type Span,
-  } from "./trace";
+  import SpanLinks, { MARGINS } from "./SpanLinks.svelte";
+  import { attributes, EXTRAS, REASONS, serverObservation, serverTime, traceIdOf, type Span } from "./trace";
 
   interface Props {
     span: Span;
@@ -35,12 +27,22 @@
   const reason = $derived(REASONS[span.reason]);
   // Additional tags are fetched on demand.
   const more = createResource(
-    (signal) => query(extrasStatement(serverObservation(span) ?? span.hops[0]!), signal),
-    {
-      live: false,
+    (signal) => {
+      const { row } = serverObservation(span) ?? span.hops[0]!;
+      const request = {
+        id: text(row, "_id"),
+        end_time: number(row, "end_time"),
+        trace_id: traceIdOf(span),
+        logs_from: Math.floor(span.start / 1e6 - MARGINS.logs),
+        logs_to: Math.ceil(span.end / 1e6 + MARGINS.logs),
+      };
+      return explore("observation", request, signal);
     },
+    { live: false },
   );
-  const extra = $derived(more.data?.rows[0]);
+  const extra = $derived(
+    Object.fromEntries(Object.entries(more.data?.tags ?? {}).filter(([, value]) => value)),
+  );
 
   const server = $derived(serverTime(span));
   const transit = $derived(span.end - span.start - (server.to - server.from));
@@ -125,7 +127,7 @@
       </div>
     {/each}
   </dl>
-  <SpanLinks {span} />
+  <SpanLinks {span} found={more} />
   <p class="links">
     <a href={view.link("/requests", { filter: alike })}>Similar requests</a>
     {#if span.children.length}

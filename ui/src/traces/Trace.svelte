@@ -1,8 +1,9 @@
 <!-- Trace page: all spans of a trace, their timing, and how they were linked. -->
 <script lang="ts">
-  import { liveStatement } from "../explorer/live/live";
+  import { liveKey } from "../explorer/live/live";
   import { requestTitle } from "../explorer/signals";
-  import { ApiError, post, query } from "../shared/api/client";
+  import { ApiError, post } from "../shared/api/client";
+  import { explore } from "../shared/api/page";
   import { createResource } from "../shared/api/resource.svelte";
   import { text } from "../shared/api/rows";
   import Flame from "../shared/charts/Flame.svelte";
@@ -31,13 +32,13 @@
   const pause = () => new Promise((resolve) => setTimeout(resolve, RETRY_SECONDS * 1_000));
 
   async function storedId(signal: AbortSignal): Promise<string> {
-    const sql = liveStatement(subject);
-    for (let attempts = 0; sql && attempts < ATTEMPTS; attempts++) {
-      const [row] = (await query(sql, signal)).rows;
-      if (row) return text(row, "_id");
+    const key = liveKey(subject);
+    for (let attempts = 0; key && attempts < ATTEMPTS; attempts++) {
+      const { id } = await explore("live_request", key, signal);
+      if (id) return id;
       await pause();
     }
-    if (sql) throw new ApiError("This request has not been stored yet.", "Agents report with a short delay.");
+    if (key) throw new ApiError("This request has not been stored yet.", "Agents report with a short delay.");
     return subject;
   }
   const found = createResource<api.Trace & { id: string; isAwaited?: boolean }>(

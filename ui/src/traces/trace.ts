@@ -218,31 +218,4 @@ export const EXTRAS = [
   ["region", "Region"],
 ] as const;
 
-export function extrasStatement(observation: Observation): string {
-  const ends = EXTRAS.flatMap(([tag]) => [`${tag}_0`, `${tag}_1`]);
-  return rowStatement(observation, [
-    ...ends,
-    "version",
-    "user_agent",
-    "request_length",
-    "response_length",
-    "response_result",
-  ]);
-}
-
-/** Query for columns of an observation that the trace does not include. */
-export function rowStatement({ row }: Observation, columns: string[]): string {
-  const seconds = Math.floor(number(row, "start_time") / 1e6);
-  const range = `time >= ${seconds} AND time <= ${Math.ceil(number(row, "end_time") / 1e6)}`;
-  const [id, point] = [text(row, "_id"), text(row, "tap_side")];
-  if (point !== "c-app" && point !== "app") {
-    return `SELECT ${columns.join(", ")} FROM l7_flow_log WHERE ${range} AND _id = '${id}' LIMIT 1`;
-  }
-  // These spans have their own tags, and a few of their peer. An internal one is both sides.
-  const own = columns.filter((name) => (point === "app" ? /_[01]$/ : /_0$/).test(name));
-  const values = own.map((name) => `${name.slice(0, -2)} AS ${name}`);
-  const rows = `FROM spans WHERE ${range} AND span_key = ${id.split("-")[2]} LIMIT 1`;
-  if (point === "app" || !columns.includes("host_1")) return `SELECT ${values.join(", ")} ${rows}`;
-  return `SELECT *, if(kind = 'pod', peer_instance, '') AS pod_1 FROM (SELECT ${values.join(", ")},
-  peer_host AS host_1, peer_instance, peer_instance_type_str AS kind ${rows})`;
-}
+export const traceIdOf = ({ hops }: Span) => hops.map(({ row }) => text(row, "trace_id")).find(Boolean) ?? "";

@@ -69,11 +69,6 @@ impl Keys {
         self.x_requests.extend(row.x_request_ids().map(str::to_owned));
     }
 
-    /// The keys that find other observations of a request.
-    pub(super) fn network_keys(self) -> Self {
-        Self { syscalls: BTreeSet::new(), ..self }
-    }
-
     /// The keys that find related requests in the same process.
     pub(super) fn syscall_keys(self) -> Self {
         Self { syscalls: self.syscalls, ..Self::default() }

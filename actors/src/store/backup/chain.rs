@@ -8,7 +8,7 @@ use std::time::Duration;
 use metaflow_schema::ddl::{BACKUP_MACRO, SERVER_RECORDS};
 
 use super::{BackupLocation, Stage};
-use crate::store::{Error, client, number, quoted, topology::record};
+use crate::store::{Error, quoted, topology::record};
 
 /// Enough for some terabytes.
 const READ_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
@@ -20,7 +20,7 @@ impl BackupLocation {
     /// The chain that this server has last added to. Empty if there is none.
     pub async fn chain(&self) -> Result<Chain, Error> {
         let sql = format!("SELECT value FROM {SERVER_RECORDS} FINAL WHERE kind = 'chain'");
-        let Some(text) = self.server.rows(&sql).await?.concat().pop() else { return Ok(Chain::new()) };
+        let Some(text) = self.server.select::<String>(&sql).await?.pop() else { return Ok(Chain::new()) };
         serde_json::from_str(&text)
             .map_err(|error| Error::Unknown(format!("a server has an invalid chain: {error}")))
     }
@@ -50,20 +50,19 @@ impl BackupLocation {
     /// `None` if the server is not set up to read the files.
     async fn checksum(&self, name: &str) -> Result<Option<u64>, Error> {
         let sql = format!("SELECT substitution FROM system.macros WHERE macro = '{BACKUP_MACRO}'");
-        let Some(root) = self.server.rows(&sql).await?.concat().pop() else { return Ok(None) };
+        let Some(root) = self.server.select::<String>(&sql).await?.pop() else { return Ok(None) };
         let (function, stages) =
             (if root.contains("://") { "s3" } else { "file" }, Stage::ALL.map(Stage::directory).join(","));
         let files =
             format!("{}/{name}/shard-{}/{{{stages}}}/**", root.trim_end_matches('/'), self.shard_number);
         // Any file can be read as lines, which need little memory.
         let sql = format!(
-            "SELECT sum(cityHash64(_path, ifNull(_size, 0), line)) FROM {function}({}, 'LineAsString', \
-             'line String', 'none') HAVING count() > 0",
+            "SELECT assumeNotNull(sum(cityHash64(_path, ifNull(_size, 0), line))) FROM {function}({}, \
+             'LineAsString', 'line String', 'none') HAVING count() > 0",
             quoted(&files)
         );
         let settings = [("wait_end_of_query", "1".to_owned())];
-        let body = self.server.execute_within(&sql, &settings, READ_TIMEOUT).await?;
-        let sum = client::parse_rows(body)?.concat().pop();
-        number(&sum.ok_or_else(|| Error::Setup(format!("{root} has no files of {name}")))?).map(Some)
+        let sum: Option<u64> = self.server.select_within(&sql, &settings, READ_TIMEOUT).await?.pop();
+        sum.ok_or_else(|| Error::Setup(format!("{root} has no files of {name}"))).map(Some)
     }
 }

@@ -6,7 +6,7 @@
 use metaflow_schema::ddl::{BACKUP_DATABASE, BACKUP_DISK};
 
 use super::{BackupLocation, STATE_TABLE, StateTable};
-use crate::store::{Error, quoted};
+use crate::store::{Error, backup, quoted};
 
 impl BackupLocation {
     /// Sets a mark, unless it exists.
@@ -14,7 +14,7 @@ impl BackupLocation {
         let table = StateTable::create(&self.server).await?;
         let target = self.mark_path(name);
         let statement = format!("BACKUP TABLE {} AS {BACKUP_DATABASE}.{STATE_TABLE} TO {target}", table.name);
-        let result = match self.server.run_async(&statement, &[]).await {
+        let result = match backup::run_async(&self.server, &statement, &[]).await {
             // ClickHouse never overwrites a backup.
             Err(error) if !self.has_mark(name, &table).await.unwrap_or(false) => Err(error),
             _ => Ok(()),
@@ -41,7 +41,7 @@ impl BackupLocation {
         let statement =
             format!("RESTORE TABLE {BACKUP_DATABASE}.{STATE_TABLE} AS {} FROM {source}", scratch.name);
         let settings = ["structure_only = 1", "allow_different_table_def = 1"].map(str::to_owned);
-        match self.server.run_async(&statement, &settings).await {
+        match backup::run_async(&self.server, &statement, &settings).await {
             Err(error) if error.is_missing_backup() => Ok(false),
             result => result.map(|_| true),
         }

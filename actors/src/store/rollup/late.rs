@@ -26,56 +26,55 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(in crate::store) struct LateMinutes(Mutex<BTreeMap<u32, Instant>>);
 
-impl Store {
-    pub(super) fn late_minutes(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
-        let mut late = self.shared.rollups.late.0.lock().unwrap_or_else(PoisonError::into_inner);
-        late.retain(|_, inserted| inserted.elapsed() < TTL);
-        late
-    }
+pub(super) fn late_minutes(store: &Store) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
+    let mut late = store.shared.rollups.late.0.lock().unwrap_or_else(PoisonError::into_inner);
+    late.retain(|_, inserted| inserted.elapsed() < TTL);
+    late
+}
 
-    /// The first minute with late rows of any node.
-    pub(super) fn late_since(&self) -> Option<u32> {
-        let mut reports = self.late_reports();
-        reports.insert(self.shared.node_id, self.first_late_minute());
-        reports.into_values().flatten().min()
-    }
+/// The first minute with late rows of any node.
+pub(super) fn late_since(store: &Store) -> Option<u32> {
+    let mut reports = late_reports(store);
+    reports.insert(store.shared.node_id, first_late_minute(store));
+    reports.into_values().flatten().min()
+}
 
-    fn first_late_minute(&self) -> Option<u32> {
-        self.late_minutes().keys().next().copied()
-    }
+fn first_late_minute(store: &Store) -> Option<u32> {
+    late_minutes(store).keys().next().copied()
+}
 
-    /// Each node's latest report, whichever server it went to.
-    fn late_reports(&self) -> BTreeMap<u32, Option<u32>> {
-        let (topology, mut reports) = (self.topology(), vec![]);
-        // Others are no longer probed, so their reports would never expire.
-        let servers = topology.serving().map(|(_, it)| it).filter(|it| it.is_reachable());
-        for state in servers.flat_map(|it| &it.state) {
-            let is_recent = |time_ms: u64| time_ms / 1_000 + TTL.as_secs() > state.now;
-            let recent = state.late_rows.iter().filter(|(_, (time_ms, _))| is_recent(*time_ms));
-            reports.extend(recent.map(|(node, (time_ms, minute))| (*time_ms, *node, *minute)));
-        }
-        reports.sort_unstable();
-        reports.into_iter().map(|(_, node, minute)| (node, minute)).collect()
+/// Each node's latest report, whichever server it went to.
+fn late_reports(store: &Store) -> BTreeMap<u32, Option<u32>> {
+    let (topology, mut reports) = (store.topology(), vec![]);
+    // Others are no longer probed, so their reports would never expire.
+    let servers = topology.serving().map(|(_, it)| it).filter(|it| it.is_reachable());
+    for state in servers.flat_map(|it| &it.state) {
+        let is_recent = |time_ms: u64| time_ms / 1_000 + TTL.as_secs() > state.now;
+        let recent = state.late_rows.iter().filter(|(_, (time_ms, _))| is_recent(*time_ms));
+        reports.extend(recent.map(|(node, (time_ms, minute))| (*time_ms, *node, *minute)));
     }
+    reports.sort_unstable();
+    reports.into_iter().map(|(_, node, minute)| (node, minute)).collect()
+}
 
-    /// Resumes this node's last report at once, so the servers must have been probed. The result keeps it
-    /// up to date until dropped.
-    pub fn report_late_rows(&self) -> impl Future<Output = Infallible> + use<> {
-        let mut reported = self.late_reports().remove(&self.shared.node_id).flatten();
-        self.late_minutes().extend(reported.map(|minute| (minute, Instant::now())));
-        let (store, mut next_repeat) = (self.clone(), Instant::now());
-        async move {
-            loop {
-                let first = store.first_late_minute();
-                if first != reported || first.is_some() && Instant::now() >= next_repeat {
-                    let report = record("late", &store.shared.node_id.to_string(), &first, None);
-                    match store.write_records(&[report]).await {
-                        Ok(()) => (reported, next_repeat) = (first, Instant::now() + REPEAT_INTERVAL),
-                        Err(error) => tracing::debug!(%error, "failed to report late rows"),
-                    }
+/// Resumes this node's last report at once, so the servers must have been probed. The result keeps it
+/// up to date until dropped.
+pub fn report_late_rows(store: &Store) -> impl Future<Output = Infallible> + use<> {
+    let mut reported = late_reports(store).remove(&store.shared.node_id).flatten();
+    late_minutes(store).extend(reported.map(|minute| (minute, Instant::now())));
+    let store = store.clone();
+    let mut next_repeat = Instant::now();
+    async move {
+        loop {
+            let first = first_late_minute(&store);
+            if first != reported || first.is_some() && Instant::now() >= next_repeat {
+                let report = record("late", &store.shared.node_id.to_string(), &first, None);
+                match store.write_records(&[report]).await {
+                    Ok(()) => (reported, next_repeat) = (first, Instant::now() + REPEAT_INTERVAL),
+                    Err(error) => tracing::debug!(%error, "failed to report late rows"),
                 }
-                sleep(CHECK_INTERVAL).await;
             }
+            sleep(CHECK_INTERVAL).await;
         }
     }
 }

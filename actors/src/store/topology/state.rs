@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use metaflow_counting::store::Row;
 use metaflow_engine::regions::Shard;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::history::{DELETIONS_RUN, History, LostRange};
-use crate::store::{Error, Removals, number, quoted, row};
+use crate::store::{Error, quoted};
 
 /// A repair whose node has not reported for this long is taken over by another.
 const REPAIR_TIMEOUT_SECONDS: u64 = 15;
@@ -73,6 +74,17 @@ impl Debt {
     }
 }
 
+/// An operator's last decision about a node. The greater of two is the later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Removal {
+    pub version: u64,
+    /// False once the node has been readmitted.
+    pub is_removed: bool,
+}
+
+/// By node ID.
+pub type Removals = BTreeMap<u16, Removal>;
+
 /// The open gaps of one debt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::store) struct Gaps {
@@ -90,6 +102,15 @@ pub struct RepairProgress {
     pub is_running: bool,
     /// Why the last attempt failed.
     pub error: Option<String>,
+}
+
+/// A row of [`SERVER_STATE`](metaflow_schema::ddl::SERVER_STATE).
+#[derive(Debug, Row, Deserialize)]
+pub struct StateRow {
+    pub kind: String,
+    pub key: String,
+    pub value: String,
+    pub version: u64,
 }
 
 /// What a probe returns. Only what decides completeness is kept across a node's restart.
@@ -139,29 +160,29 @@ pub struct State {
 }
 
 impl State {
-    /// Parses the rows of [`SERVER_STATE`](metaflow_schema::ddl::SERVER_STATE) on the server with this URL.
-    pub fn parse(url: &str, rows: Vec<Vec<String>>) -> Result<Self, Error> {
+    /// Parses the rows of the server with this URL.
+    pub fn parse(url: &str, rows: Vec<StateRow>) -> Result<Self, Error> {
         let mut state = Self::default();
-        for cells in rows {
-            let [kind, key, value, version] = row(cells)?;
-            let version: u64 = number(&version)?;
+        for StateRow { kind, key, value, version } in rows {
             match kind.as_str() {
-                "id" => (state.id, state.uptime_seconds, state.now) = (key, number(&value)?, version),
-                "checkpoint" => drop(state.history.checkpoints.insert(number(&key)?, version)),
+                "id" => (state.id, state.uptime_seconds, state.now) = (key, json(&value)?, version),
+                "checkpoint" => drop(state.history.checkpoints.insert(json(&key)?, version)),
                 "census" => (state.history.census, state.history.census_version) = (json(&value)?, version),
                 "loss" => (state.history.loss, state.history.epoch) = (Some(json(&value)?), version),
                 "ranges" => state.has_data = version > 0,
                 "origin" => state.origin = Some(json(&value)?),
                 "member" => drop(state.members.insert(key, json(&value)?)),
-                "repair" => drop(state.repairs.insert(number(&key)?, (json(&value)?, version))),
+                "repair" => drop(state.repairs.insert(json(&key)?, (json(&value)?, version))),
                 "repaired" => drop(state.repaired.insert(key, version)),
                 "rollup" => state.rollup_turn = Some((version, json(&value)?)),
-                "late" => drop(state.late_rows.insert(number(&key)?, (version, json(&value)?))),
-                "removal" => drop(state.removals.insert(number(&key)?, json(&value)?)),
+                "late" => drop(state.late_rows.insert(json(&key)?, (version, json(&value)?))),
+                "removal" => drop(state.removals.insert(json(&key)?, json(&value)?)),
                 "damage" => state.damage = json(&value)?,
                 "delay" => state.delay_seconds = (value == "0").then_some(version),
                 "gaps" => {
-                    let [server, source, source_id] = row(key.split(' ').map(str::to_owned).collect())?;
+                    let names = <[String; 3]>::try_from(Vec::from_iter(key.split(' ').map(str::to_owned)));
+                    let invalid = |_| Error::Unknown(format!("a server has invalid gaps: {key}"));
+                    let [server, source, source_id] = names.map_err(invalid)?;
                     let debt = Debt { is_notice: server == url, server, source, source_id };
                     state.gaps.push(Gaps { debt, oldest: version });
                 }

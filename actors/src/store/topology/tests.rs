@@ -208,3 +208,18 @@ fn a_store_is_accounted_for_if_it_is_read_or_reported_as_missing() {
     lose(&mut topology, US);
     assert!(topology.accounts_for(&us, "other"));
 }
+
+#[test]
+fn a_gap_is_known_to_all_nodes_once_their_earlier_states_have_expired() {
+    let wait = |origin, now| {
+        let mut topology = topology();
+        let mut source = state(B, B, "eu", &[A]);
+        let debt = source.gaps[0].debt.clone();
+        source.now = now;
+        topology.observe(A, state(A, A, origin, &[]), Instant::now());
+        topology.observe(B, source, Instant::now());
+        topology.time_until_known(&debt).as_secs()
+    };
+    assert_eq!([1, 2, 5, 8, 100].map(|now| wait("eu", now)), [6, 6, 3, 0, 0]);
+    assert_eq!(wait("", 1), 0, "no node reads a server without an origin");
+}

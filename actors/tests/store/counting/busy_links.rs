@@ -2,11 +2,15 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use metaflow_query::rollup::observations::differences;
-use metaflow_schema::enums::ObservationPoint::{self, Client, Server};
-use metaflow_schema::tables::process::{AGENT_CRASH, AGENT_RESTART};
-use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
-use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG};
+use metaflow_counting::choice::observations::differences;
+use metaflow_schema::{
+    enums::ObservationPoint::{self, Client, Server},
+    tables::{
+        APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG,
+        process::{AGENT_CRASH, AGENT_RESTART},
+        sides::ANY_CLIENT_KEY,
+    },
+};
 
 use super::{Observation, START, delayed, insert, observed, steady};
 use crate::kit::{self, planned, query_result, roll_up_large};

@@ -15,10 +15,10 @@ async fn a_rate_of_minutes_is_the_same_in_a_range_that_is_older_than_they_are() 
     store.rows(&insert).await.unwrap();
     kit::roll_up(&store, NEW_YEAR).await;
     // The store's own clock is earlier, so it expires nothing.
-    for table in ["flow_metrics.`application_map.1m`", "rollup.`application.1m`"] {
+    for (table, days) in [("flow_metrics.`application_map.1m`", 3), ("rollup.`application.1m`", 30)] {
         let sql = format!(
             "ALTER TABLE {table} DELETE WHERE time < {} SETTINGS mutations_sync = 1",
-            NEW_YEAR - 30 * DAY
+            NEW_YEAR - days * DAY
         );
         store.rows(&sql).await.unwrap();
     }
@@ -41,9 +41,14 @@ async fn a_rate_of_minutes_is_the_same_in_a_range_that_is_older_than_they_are() 
         rates.extend(store.rows(&kit::statement(&store, &query, NEW_YEAR).await.sql).await.unwrap().concat());
     }
     assert_eq!(rates, ["1"; 7]);
+    for (filter, is_cut) in [("", false), ("WHERE server_key > 0", true)] {
+        let query = format!("SELECT Sum(request) FROM application.1m {filter}");
+        let freshness = kit::statement(&store, &query, NEW_YEAR).await.freshness.unwrap();
+        assert_eq!(freshness.warnings.iter().any(|it| it.contains("raw_minute_metrics")), is_cut, "{query}");
+    }
     // Only rollups outlive the minutes.
     for (filter, expected) in
-        [("", "minutes older than 30 days"), ("AND server_key > 0", "rows older than 30")]
+        [("", "minutes older than 30 days"), ("AND server_key > 0", "rows older than 3 days")]
     {
         let query =
             format!("SELECT Sum(request) FROM application.1m WHERE time >= now() - {} {filter}", 38 * DAY);

@@ -1,5 +1,7 @@
 //! The cases that only `./dev test all` runs.
 
+use metaflow_actors::store::space;
+
 use super::*;
 
 #[tokio::test]
@@ -128,8 +130,7 @@ async fn a_late_span_in_a_dropped_hour_does_not_replace_the_others_of_its_minute
     let call = |start| [(start, CALLED), (start, SERVED)];
     insert(&store, [START, START + 3_540, START + 3_600].into_iter().flat_map(call)).await;
     roll_up(&store, NEW_YEAR).await;
-    store
-        .drop_partition(&StoredPartition { table: &L7_FLOW_LOG, start: START, rows: 0, bytes: 0 })
+    space::drop_partition(&store, &StoredPartition { table: &L7_FLOW_LOG, start: START, rows: 0, bytes: 0 })
         .await
         .unwrap();
     // The job computes the last two minutes together.
@@ -152,7 +153,7 @@ async fn minutes_serve_the_seconds_that_a_full_disk_has_cost() {
     insert(&store, [(START + 60, OBSERVED)]).await;
     roll_up(&store, NEW_YEAR).await;
     let partition = StoredPartition { table: &APPLICATION_MAP_1S, start: START, rows: 0, bytes: 0 };
-    store.drop_partition(&partition).await.unwrap();
+    space::drop_partition(&store, &partition).await.unwrap();
     let raw = on_raw_rows(&query("application", false, [START + 10, START + 100]));
     let statement = kit::statement(&store, &raw, NEW_YEAR).await;
     assert_eq!(result(&store, &statement.sql).await, "2 1");

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_actors::store::regions::{Debt, State};
+use metaflow_actors::store::regions::{Debt, State, StateRow};
 
 /// What a gap is about. A row is the Unix second at which it was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,8 +69,11 @@ impl Server {
     /// What a probe returns, parsed by the node's own code. `None` while it is down.
     pub(super) fn state(&self, url: &str, now: u64) -> Option<State> {
         let Disk { id, rows, gaps, records, .. } = &self.disk;
-        let row = |kind: &str, key: &str, value: &str, version: u64| {
-            vec![kind.to_owned(), key.to_owned(), value.to_owned(), version.to_string()]
+        let row = |kind: &str, key: &str, value: &str, version: u64| StateRow {
+            kind: kind.to_owned(),
+            key: key.to_owned(),
+            value: value.to_owned(),
+            version,
         };
         let mut all = vec![
             row("id", &id.to_string(), &(now - self.started?).to_string(), now),

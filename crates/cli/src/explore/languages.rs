@@ -80,7 +80,7 @@ pub(crate) async fn run(
         notes.push(format!("these are the latest {limit}; there may be more (--limit)"));
     }
     let schemas = vec![ColumnSchema { label_type: LabelType::Time, ..ColumnSchema::default() }];
-    Ok(QueryResult { columns, values, schemas, note: notes.join("; "), partial: None })
+    Ok(QueryResult { columns, values, schemas, note: notes.join("; "), ..QueryResult::default() })
 }
 
 /// Tempo's API has another endpoint for these queries.

@@ -7,15 +7,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use metaflow_api::{
     endpoints,
-    query::QueryRequest,
-    tail::{TailRequest, TailResponse, TailTable},
+    explore::{Explored, ListRequest, ListedRow, RowSelection, Signal},
+    tail::{TailRequest, TailResponse},
 };
+use metaflow_query::filter::{Filter, Scope, quoted, syntax::term};
 use metaflow_schema::enums::LogLevel;
 use metaflow_terminal::escape_line;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use super::filter::{Filter, Scope, quoted};
 use crate::{
     Client, Failure,
     arguments::TimeRange,
@@ -28,9 +27,9 @@ const SINCE_DEFAULT: Duration = Duration::from_secs(3_600);
 const CSV_FIELDS: [&str; 7] = ["time_us", "service", "host", "level", "body", "trace_id", "span_id"];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum records per poll.
-const POLL_RECORDS_MAX: usize = 20_000;
-/// The columns of a [`Record`].
-const COLUMNS: &str = "end_time, auto_service, host, level_str, body, trace_id, span_id, label, attribute";
+const POLL_RECORDS_MAX: u64 = 20_000;
+/// Those of a [`Record`] after its time.
+const FIELDS: [&str; 8] = ["service", "host", "level", "body", "trace", "span_id", "label", "attribute"];
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -41,7 +40,7 @@ pub struct Arguments {
     follow: bool,
     /// Number of records to show at first.
     #[arg(short = 'n', long, default_value_t = 100, value_name = "N")]
-    limit: usize,
+    limit: u64,
     #[command(flatten)]
     range: TimeRange,
     /// Only records of this level or higher: trace, debug, info, warn, error or fatal.
@@ -78,17 +77,17 @@ struct Record {
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let format = arguments.format;
-    let terms = conditions(&arguments)?;
-    let in_range = [vec![arguments.range.condition(SINCE_DEFAULT)?], terms.clone()].concat();
-    let sql = statement(&in_range, "end_time DESC, ", arguments.limit);
-    let (records, cursor) = if arguments.follow {
-        let first = poll(client, sql, None).await?;
-        warn_if_partial(first.partial.as_ref());
-        (decode(first.values.into_iter().map(|row| row.0))?, Some(first.cursor))
+    let list = list_request(&arguments)?;
+    let (rows, cursor, caveats) = if arguments.follow {
+        let Explored { result, caveats } = poll(client, &list, None).await?;
+        (result.rows, Some(result.cursor), caveats)
     } else {
-        let result = client.query(&QueryRequest { sql, ..QueryRequest::default() }).await?;
-        (decode(result.values.into_iter())?, None)
+        let Explored { result, caveats } = client.post(&endpoints::EXPLORE_ROWS, &list).await?;
+        (result.rows, None, caveats)
     };
+    warn_if_partial(caveats.partial.as_ref());
+    caveats.notes.iter().for_each(|note| metaflow_terminal::eprintln(&format_args!("note: {note}")));
+    let records = decode(rows)?;
     if format == Format::Csv {
         print(&csv_line(CSV_FIELDS.map(str::to_owned).into_iter()))?;
     }
@@ -101,17 +100,23 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
         ));
     }
     let Some(cursor) = cursor else { return Ok(()) };
+    let list = ListRequest { limit: Some(POLL_RECORDS_MAX), ..list };
     tokio::select! {
-        failure = follow(client, statement(&terms, "", POLL_RECORDS_MAX), cursor, format) => failure,
+        failure = follow(client, &list, cursor, format) => failure,
         _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }
 
-async fn follow(client: &Client, sql: String, mut cursor: String, format: Format) -> Result<(), Failure> {
-    let mut reported = None;
+async fn follow(
+    client: &Client,
+    list: &ListRequest,
+    mut cursor: String,
+    format: Format,
+) -> Result<(), Failure> {
+    let mut reported = (None, true);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let new = match poll(client, sql.clone(), Some(cursor.clone())).await {
+        let Explored { result: new, caveats } = match poll(client, list, Some(cursor.clone())).await {
             Ok(new) => new,
             // The node may just be restarting.
             Err(failure @ (Failure::Unreachable(_) | Failure::Degraded(_))) => {
@@ -121,50 +126,52 @@ async fn follow(client: &Client, sql: String, mut cursor: String, format: Format
             Err(failure) => return Err(failure),
         };
         cursor = new.cursor;
-        if new.partial != reported {
-            warn_if_partial(new.partial.as_ref());
-            reported = new.partial;
+        // Storage may be behind by another amount in each response.
+        if caveats.partial != reported.0 || caveats.notes.is_empty() != reported.1 {
+            warn_if_partial(caveats.partial.as_ref());
+            caveats.notes.iter().for_each(|note| warn(note));
+            reported = (caveats.partial, caveats.notes.is_empty());
         }
         if new.skipped > 0 {
             warn(&format!("skipped {} records that arrived too fast: narrow the filter", new.skipped));
         }
-        print(&render(&decode(new.values.into_iter().map(|row| row.0))?, format)?)?;
+        print(&render(&decode(new.rows)?, format)?)?;
     }
 }
 
-async fn poll(client: &Client, sql: String, cursor: Option<String>) -> Result<TailResponse, Failure> {
-    client.post(&endpoints::TAIL, &TailRequest { table: TailTable::Logs, sql, cursor, timezone: None }).await
+async fn poll(
+    client: &Client,
+    list: &ListRequest,
+    cursor: Option<String>,
+) -> Result<Explored<TailResponse>, Failure> {
+    client.post(&endpoints::TAIL, &TailRequest { list: list.clone(), cursor }).await
 }
 
-/// The conditions other than the time range, which applies only to the records that are shown at first.
-fn conditions(
-    Arguments { service, level, grep, filter, sql, .. }: &Arguments,
-) -> Result<Vec<String>, Failure> {
-    let mut terms = vec![];
-    terms.extend(
-        service.as_deref().map(quoted).map(|name| format!("(auto_service = {name} OR app_service = {name})")),
-    );
-    terms.extend(level.map(|level| format!("level >= {}", level as u8)));
-    terms.extend(grep.as_ref().map(|text| {
+fn list_request(arguments: &Arguments) -> Result<ListRequest, Failure> {
+    let Arguments { service, limit, range, level, grep, filter, sql, .. } = arguments;
+    Filter::parse(filter, Scope::Logs)?;
+    let service = service.as_ref().map(|name| term("service", name));
+    let level = level.map(|level| format!("level>={}", level.name()));
+    let terms = Vec::from_iter(service.into_iter().chain(level).chain([filter.clone()]));
+    let grep = grep.as_ref().map(|text| {
         let text = text.replace('\\', "\\\\").replace('%', "\\%").replace('_', "\\_");
         format!("body LIKE {}", quoted(&format!("%{text}%")))
-    }));
-    terms.extend(Filter::parse(filter, Scope::Logs)?.sql());
-    terms.extend(sql.as_ref().map(|sql| format!("({sql})")));
-    Ok(terms)
+    });
+    let conditions = Vec::from_iter(grep.into_iter().chain(sql.as_ref().map(|sql| format!("({sql})"))));
+    let selection = RowSelection {
+        signal: Signal::Logs,
+        page: range.page(SINCE_DEFAULT, terms.join(" "))?,
+        condition: conditions.join(" AND "),
+        ..RowSelection::default()
+    };
+    let fields = FIELDS.map(str::to_owned).into();
+    Ok(ListRequest { selection, fields, limit: Some(*limit), ..ListRequest::default() })
 }
 
-/// Selects the last records by `order` and then by arrival.
-fn statement(terms: &[String], order: &str, limit: usize) -> String {
-    let filter = if terms.is_empty() { String::new() } else { format!("WHERE {} ", terms.join(" AND ")) };
-    format!(
-        "SELECT {COLUMNS} FROM logs {filter}ORDER BY {order}observed_time DESC, position DESC LIMIT {limit}"
-    )
-}
-
-/// Returns the records of a [`statement`], oldest first.
-fn decode(rows: impl DoubleEndedIterator<Item = Vec<Value>>) -> Result<Vec<Record>, Failure> {
-    let records: Result<_, _> = rows.rev().map(|row| serde_json::from_value(row.into())).collect();
+/// Returns the records, oldest first.
+fn decode(rows: Vec<ListedRow>) -> Result<Vec<Record>, Failure> {
+    let record = |row: ListedRow| serde_json::from_value([vec![row.time.into()], row.values].concat().into());
+    let records: Result<_, _> = rows.into_iter().rev().map(record).collect();
     records.map_err(|error| Failure::Degraded(format!("the node returned an unexpected log record: {error}")))
 }
 

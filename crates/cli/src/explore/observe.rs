@@ -9,9 +9,9 @@ use std::{
 use clap::{Args, ValueEnum};
 use metaflow_api::endpoints as v1;
 use metaflow_api::live::{LiveFilter, Notice, ObservedRequest};
+use metaflow_query::filter::{Filter, Scope, syntax::term};
 use metaflow_schema::enums::ResponseStatus;
 
-use super::filter::{Filter, Scope, term};
 use crate::{Client, ConnectionOptions, Failure, client::query_string, output::table::sanitize, print};
 
 /// Without `--follow`, the command exits after this many requests or this much time.
@@ -95,12 +95,14 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
     if let Some(code) = status.take_if(|status| status.starts_with(|letter: char| letter.is_ascii_digit())) {
         filter = format!("{} {filter}", term("code", &code));
     }
-    let filter = Filter::parse(&filter, Scope::Requests)?;
-    if let Some(term) = filter.unsupported_live_term() {
-        return Err(Failure::Usage(format!("{term}: live requests lack this tag; use `metaflow requests`")));
+    Filter::parse(&filter, Scope::Requests)?;
+    if let Err(problem) = Filter::parse(&filter, Scope::Live) {
+        return Err(Failure::Usage(format!("{problem}; use `metaflow requests`")));
     }
     let client = Client::new(&access)?;
-    let path = v1::OBSERVE.path.to_owned() + &query_string(&LiveFilter { to, from, protocol, status, agent });
+    let filter = Some(filter).filter(|text| !text.is_empty());
+    let filter = LiveFilter { to, from, protocol, status, agent, filter, lenient: None };
+    let path = v1::OBSERVE.path.to_owned() + &query_string(&filter);
     let mut left = if follow { usize::MAX } else { DEFAULT_COUNT };
     let mut seen = SeenRequests::default();
     let reading = client.lines(&path, |line| {
@@ -110,9 +112,6 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
         }
         let is_call = note.is_err();
         let call = serde_json::from_str(line).unwrap_or_default();
-        if is_call && !filter.matches(&call) {
-            return Ok(ControlFlow::Continue(()));
-        }
         let text = match (output, note) {
             (Output::Json, _) => format!("{line}\n"),
             (Output::Text, Ok(note)) => format_notice(&note),

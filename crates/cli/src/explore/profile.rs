@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Profile, ProfileRequest};
+use metaflow_query::filter::{Filter, Scope, Term};
 
-use super::filter::{Filter, Scope};
 use crate::{
     Client, Failure,
     arguments::{Output, TimeRange},
@@ -61,15 +61,16 @@ const CSV_FIELDS: [&str; 3] = ["self_us", "total_us", "function"];
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { process, event, range, filter, sql, folded, top, output: Output { format } } = arguments;
-    let ((start, end), filter) = (range.seconds(SINCE_DEFAULT)?, Filter::parse(&filter, Scope::Requests)?);
-    if let Some(text) = filter.free_text().first() {
+    let (start, end) = range.seconds(SINCE_DEFAULT)?;
+    let terms = Filter::parse(&filter, Scope::Services)?.terms;
+    if let Some(Term { text, .. }) = terms.iter().find(|term| term.is_free_text) {
         return Err(Failure::Usage(format!("--filter: {text}: profiles need terms such as host=web-1")));
     }
-    let conditions = Vec::from_iter(filter.sql().into_iter().chain(sql.map(|sql| format!("({sql})"))));
     let request = ProfileRequest {
         app_service: process.clone().unwrap_or_default(),
         profile_event_type: event.name().to_owned(),
-        tag_filter: conditions.join(" AND "),
+        tag_filter: sql.unwrap_or_default(),
+        filter,
         time_start: Some(start.into()),
         time_end: Some(u64::from(end) + 1),
     };

@@ -61,26 +61,17 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     view.run(async |format| show(client.query(&request).await?, &request.timezone, format)).await
 }
 
-/// Prints the rows of a statement, or `empty_note` to standard error if there are none.
-pub(crate) async fn list(client: &Client, sql: String, view: &View, empty_note: &str) -> Result<(), Failure> {
-    let request =
-        QueryRequest { sql, timezone: local_timezone().unwrap_or_default(), ..QueryRequest::default() };
-    view.run(async |format| {
-        let result = client.query(&request).await?;
-        if result.values.is_empty() {
-            metaflow_terminal::eprintln(&format_args!("note: {empty_note}"));
-        }
-        show(result, &request.timezone, format)
-    })
-    .await
-}
-
-fn show(result: QueryResult, timezone: &str, format: Format) -> Result<String, Failure> {
-    let QueryResult { columns, mut values, schemas, note, partial } = result;
+pub(super) fn show(result: QueryResult, timezone: &str, format: Format) -> Result<String, Failure> {
+    let QueryResult { columns, mut values, schemas, note, partial, counted_until } = result;
     if !note.is_empty() {
         metaflow_terminal::eprintln(&format_args!("note: {note}"));
     }
     if matches!(format, Format::Table | Format::Wide) {
+        if let Some(end) =
+            counted_until.and_then(|end| format_time(i64::from(end) * 1_000_000, Some(timezone)))
+        {
+            metaflow_terminal::eprintln(&format_args!("note: counted until {end}"));
+        }
         for (value, schema) in values.iter_mut().flat_map(|row| row.iter_mut().zip(&schemas)) {
             if let Some(text) = readable(value, schema, timezone) {
                 *value = text.into();

@@ -3,21 +3,35 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use super::{
-    filter::{Filter, Scope},
-    query,
+use metaflow_api::{
+    endpoints,
+    explore::{Explored, ListRequest, ListedRow, RowSelection},
+    query::ColumnSchema,
 };
+use metaflow_query::{
+    ResultColumn,
+    filter::{Filter, Scope},
+};
+
+use super::query;
 use crate::{
-    Client, Failure,
+    Client, Failure, QueryResult,
     arguments::{TimeRange, View},
+    client::warn_if_partial,
 };
 
 const SINCE_DEFAULT: Duration = Duration::from_secs(900);
-const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, \
-                       request_type AS method, endpoint, response_status_str AS status, \
-                       response_code AS code, response_duration AS duration, other_duration, \
-                       other_status, _id AS id";
+const FIELDS: [&str; 9] = [
+    "client",
+    "server",
+    "method",
+    "endpoint",
+    "status",
+    "code",
+    "duration",
+    "other_duration",
+    "other_status",
+];
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -28,7 +42,7 @@ pub struct Arguments {
     range: TimeRange,
     /// Number of requests to list.
     #[arg(short = 'n', long, default_value_t = 20, value_name = "N")]
-    limit: usize,
+    limit: u64,
     /// List the slowest requests instead of the latest.
     #[arg(long)]
     slowest: bool,
@@ -38,34 +52,55 @@ pub struct Arguments {
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { filter, range, limit, slowest, view } = arguments;
-    let mut terms = vec![range.condition(SINCE_DEFAULT)?];
-    let filter = Filter::parse(&filter, Scope::Requests)?;
-    terms.extend(filter.sql());
-    let order = if slowest { "duration" } else { "start_time" };
-    let filter_sql = terms.join(" AND ");
-    let sql =
-        format!("SELECT {COLUMNS} FROM requests WHERE {filter_sql} ORDER BY {order} DESC LIMIT {limit}");
-    query::list(client, sql, &view, &empty_note(&filter, range)).await.map_err(without_position)
+    let empty_note = empty_note(&Filter::parse(&filter, Scope::Requests)?, range);
+    let timezone = query::local_timezone().unwrap_or_default();
+    view.run(async |format| {
+        let page = range.page(SINCE_DEFAULT, filter.clone())?;
+        let request = ListRequest {
+            selection: RowSelection { page, ..RowSelection::default() },
+            fields: FIELDS.map(str::to_owned).into(),
+            order: if slowest { "-duration" } else { "-time" }.to_owned(),
+            limit: Some(limit),
+            ..ListRequest::default()
+        };
+        let Explored { result, caveats } = client.post(&endpoints::EXPLORE_ROWS, &request).await?;
+        warn_if_partial(caveats.partial.as_ref());
+        if result.rows.is_empty() {
+            metaflow_terminal::eprintln(&format_args!("note: {empty_note}"));
+        }
+        let note = caveats.notes.join("; ");
+        query::show(QueryResult { note, partial: caveats.partial, ..table(result.rows) }, &timezone, format)
+    })
+    .await
+}
+
+fn table(rows: Vec<ListedRow>) -> QueryResult {
+    let names = [&["start_time"][..], &FIELDS, &["id"]].concat();
+    let schema = |name: &&str| {
+        let unit = match *name {
+            "start_time" => ResultColumn::UNIX_MICROS,
+            "duration" | "other_duration" => "us",
+            _ => "",
+        };
+        ColumnSchema { unit: unit.to_owned(), ..ColumnSchema::default() }
+    };
+    let cells = |row: ListedRow| [vec![row.time.into()], row.values, vec![row.trace.into()]].concat();
+    QueryResult {
+        columns: names.iter().map(ToString::to_string).collect(),
+        schemas: names.iter().map(schema).collect(),
+        values: rows.into_iter().map(cells).collect(),
+        ..QueryResult::default()
+    }
 }
 
 /// An empty list must not read as "no errors" when the filter has a typo.
 fn empty_note(filter: &Filter, range: TimeRange) -> String {
-    let hint = match filter.free_text().join(" ") {
+    let free_text = filter.terms.iter().filter(|term| term.is_free_text).map(|term| term.text.as_str());
+    let hint = match Vec::from_iter(free_text).join(" ") {
         words if words.is_empty() => "`metaflow top` lists the services and protocols".to_owned(),
         words => format!("searched as free text, not as tag=value: {words}"),
     };
     format!("no matching requests {}; {hint}", range.describe(SINCE_DEFAULT))
-}
-
-/// Removes the position from a query error, because it refers to SQL that the user did not write.
-fn without_position(failure: Failure) -> Failure {
-    if let Failure::Usage(text) = &failure
-        && let Some((message, rest)) = text.split_once(" (line ")
-        && let Some((_, hint)) = rest.split_once(')')
-    {
-        return Failure::Usage(format!("--filter: {message}{hint}"));
-    }
-    failure
 }
 
 #[cfg(test)]
@@ -79,11 +114,5 @@ mod tests {
         };
         assert!(note("server=billing").starts_with("no matching requests in the last 15m; `metaflow top`"));
         assert!(note("server:cart -code=200 slow").ends_with("tag=value: server:cart slow"));
-    }
-
-    #[test]
-    fn errors_have_no_position_in_the_generated_sql() {
-        let failure = Failure::Usage("no tag sever (line 1, column 250); a hint".to_owned());
-        assert_eq!(without_position(failure).to_string(), "--filter: no tag sever; a hint");
     }
 }

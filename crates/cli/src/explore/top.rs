@@ -3,12 +3,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
+use metaflow_alerts::timestamp;
 use metaflow_api::endpoints as v1;
-use metaflow_api::live::ObservedRequest;
 use metaflow_api::query::is_service_name;
 use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
+use metaflow_query::filter::{Comparison, Filter, Scope};
+use metaflow_schema::names::plain_names;
 
-use super::filter::{Filter, Scope};
 use crate::{
     Client, Failure,
     arguments::{Output, TimeRange, repeat},
@@ -48,7 +49,10 @@ const CALLERS_NAMED: usize = 3;
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { once, interval, range, filter, output: Output { format } } = arguments;
     let filter = Filter::parse(&filter, Scope::Requests)?;
-    if let Some(term) = filter.unsupported_service_term() {
+    let is_known =
+        |one: &Comparison| matches!(&*one.tag, "auto_service" | "auto_service_1" | "l7_protocol_str");
+    if let Some(term) = filter.terms.iter().find(|term| !term.any.iter().any(is_known)) {
+        let term = &term.text;
         return Err(Failure::Usage(format!("--filter: {term}: top only filters by service and protocol")));
     }
     let is_table = matches!(format, Format::Table | Format::Wide);
@@ -59,6 +63,9 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     let top = fetch(client, range, &filter).await?;
     warn_if_partial(top.partial.as_ref());
     top.warning.iter().for_each(|text| metaflow_terminal::eprintln(&format_args!("warning: {text}")));
+    if matches!(format, Format::Table | Format::Wide | Format::Csv) {
+        metaflow_terminal::eprintln(&format_args!("services in {}", covered(&top)));
+    }
     print(&match format {
         Format::Table | Format::Wide => render(&top, false),
         Format::Csv => csv_with_fields(&CSV_FIELDS, &objects(&top.services), true),
@@ -79,16 +86,16 @@ async fn fetch(client: &Client, range: TimeRange, filter: &Filter) -> Result<Top
     let request = TopRequest { seconds: end - start, until: range.until.map(|_| end - 1) };
     let mut top = client.call(&v1::TOP, &request).await?;
     top.services.retain(|ServiceStats { service, protocol, .. }| {
-        filter.matches(&ObservedRequest {
-            to: service.clone(),
-            protocol: protocol.clone(),
-            ..Default::default()
+        filter.matches(|comparison| match comparison.base() {
+            "auto_service" => plain_names(service).any(|name| comparison.accepts(name)),
+            tag => tag == "l7_protocol_str" && comparison.accepts(protocol),
         })
     });
     Ok(top)
 }
 
-fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_screen: bool) -> String {
+fn render(top: &TopResponse, is_screen: bool) -> String {
+    let TopResponse { seconds, services, warning, partial, .. } = top;
     let shown = if is_screen { ROWS_MAX } else { services.len() };
     let hidden = services.len().saturating_sub(shown);
     let row = |service: &ServiceStats| {
@@ -107,7 +114,7 @@ fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_
     let rows: Vec<Vec<String>> = services.iter().take(shown).map(row).collect();
     let mut out = String::new();
     if is_screen {
-        out.push_str(&format!("MetaFlow: services in the last {seconds} s\n\n"));
+        out.push_str(&format!("MetaFlow: services in {}\n\n", covered(top)));
         // Each refresh clears the screen, including standard error.
         out.extend(
             partial
@@ -125,6 +132,14 @@ fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_
         out.push_str(&format!("... and {hidden} more\n"));
     }
     out
+}
+
+/// The time that the figures cover.
+fn covered(TopResponse { seconds, counted_until, .. }: &TopResponse) -> String {
+    match counted_until {
+        Some(until) => format!("the {seconds} s until {}", timestamp(*until)),
+        None => format!("the last {seconds} s"),
+    }
 }
 
 fn errors(service: &ServiceStats) -> String {
@@ -182,13 +197,11 @@ nginx    HTTP      2.0    5.0% (6)  12       250us  2.5ms  a, b, curl, +1
 redis    Redis     0.5    0         0        -      2.00s  -
 shop     TLS       -      -         -        -      -      curl
 ";
-        assert_eq!(
-            render(&TopResponse { seconds: 60, services, warning: None, partial: None }, false),
-            expected
-        );
+        assert_eq!(render(&TopResponse { seconds: 60, services, ..TopResponse::default() }, false), expected);
+        let screen =
+            render(&TopResponse { seconds: 60, counted_until: Some(70), ..TopResponse::default() }, true);
         assert!(
-            render(&TopResponse { seconds: 60, services: vec![], warning: None, partial: None }, true)
-                .contains("(no requests yet)")
+            screen.contains("in the 60 s until 1970-01-01T00:01:10Z") && screen.contains("(no requests yet)")
         );
     }
 }

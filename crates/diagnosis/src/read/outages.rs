@@ -9,14 +9,12 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use futures::try_join;
-use metaflow_query::rollup::unreachable::{HOURS_SECONDS, MINUTES_SECONDS};
+use metaflow_counting::sums::unreachable::{HOURS_SECONDS, MINUTES_SECONDS};
 use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, field};
 use serde::Deserialize;
 
 use super::{Reader, SERIES_ROWS_MAX, difference, observed_by_agents, step, sum};
-use crate::Source;
-use crate::health::Unreachable;
-use crate::series::BUCKET_SECONDS;
+use crate::{Source, health::Unreachable, series::BUCKET_SECONDS};
 
 /// A crash loop or a client with backoff fails only now and then.
 const RECENT_SECONDS: u32 = 120;

@@ -7,18 +7,18 @@ mod native;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use metaflow_query::language::{
-    Column, Each, Error, Labels, Matcher, NAME, Pattern, SearchGuard, tags, text, unexpected_row,
-};
 use metaflow_query::{
     ROWS_MAX, Selection,
+    language::{
+        Column, Each, Error, Labels, Matcher, NAME, Pattern, SearchGuard, tags, text, unexpected_row,
+    },
     selection::{Aggregate, Expr, ExprKind, Predicate, Step, TimeRange, field},
     view::window_end,
 };
 use metaflow_schema::{
     enums::{Kind, SpanKind},
     retention::Retention,
-    tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S},
+    tables::{APPLICATION_MAP_1S, rollup::APPLICATION_1M},
 };
 
 use super::{
@@ -424,7 +424,7 @@ impl Grid {
 
 /// The first Unix second that still has per-minute rows. A partition is kept until its last row expires.
 fn first_minute(retention: Retention, now: i64) -> i64 {
-    floor(retention.first_second(&APPLICATION_MAP_1M, now), DAY)
+    floor(retention.first_second(&APPLICATION_1M, now), DAY)
 }
 
 /// By how many seconds the start of a range may move.

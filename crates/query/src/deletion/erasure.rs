@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use metaflow_counting::sql::within;
 use metaflow_schema::{
     Role, TABLES, Table,
     ddl::RESOURCES,
@@ -15,7 +16,6 @@ use metaflow_schema::{
 
 use super::{Deletion, Target};
 use crate::render::{Sql, text};
-use crate::rollup::within;
 
 /// What an erased ID is displayed as.
 pub const ERASED: &str = "(deleted)";

@@ -4,7 +4,7 @@ use metaflow_schema::retention::Retention;
 use serde_json::Value;
 
 use super::Error;
-use crate::{Selection, Statement};
+use crate::{selection::Selection, statement::Statement};
 
 /// Receives the rows of a result, one at a time.
 pub type Each<'a, Row> = &'a mut dyn FnMut(Row) -> Result<(), Error>;

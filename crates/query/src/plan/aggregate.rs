@@ -3,31 +3,97 @@
 mod latency;
 mod tags;
 
+use metaflow_counting::rules::Side;
 use metaflow_schema::{catalog::TagValue, metrics::Source};
 
 use tags::Dimension;
 
 use super::{
-    Planner,
     attribute::Attribute,
-    metric::{Samples, TableMetric, per_second, plain},
-    tag,
+    context::Context,
+    filter::Subjects as _,
+    metric::{Samples, TableMetric, per_second, plain, positive},
+    needs::Needs,
+    rate, tag,
 };
 use crate::{
-    Error, Position,
-    error::clip,
-    render::{Aggregate, Sql, select::Output},
+    error::{Error, Position, clip},
+    render::{Aggregate, Registry, Sql, counting::is_from, select::Output},
     selection::{Aggregate as Function, Name, Predicate},
 };
 
-impl Planner<'_> {
-    pub(super) fn aggregate(
+/// Plans the aggregates of a selection.
+pub(super) struct Aggregates<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) registry: &'a mut Registry,
+    pub(super) needs: &'a mut Needs,
+}
+
+impl Aggregates<'_> {
+    /// Plans an aggregate. The sides' latencies differ by the network's, so a statistic of a latency uses the
+    /// preferred side's rows, and the others only in groups without any. Around their timeouts, clients' rows
+    /// replace the server's. A group with such timeouts uses all rows, or it would leave out the slow ones.
+    /// A total of all servers does not, because one timeout would add those that have no agent.
+    pub(super) fn plan(
         &mut self,
         function: &Function,
         filter: Option<&Predicate>,
         at: Position,
     ) -> Result<Output, Error> {
-        self.aggregate_one_side(function, filter, |this| this.function(function, at))
+        let plan = |this: &mut Self| this.function(function, at);
+        let filter = filter.map(|filter| self.context.scope().condition(filter)).transpose()?;
+        self.needs.require(self.context, function);
+        self.needs.conditions.extend(filter.clone());
+        let (preferred, has_latency) = self.context.preferred.zip(self.has_latency(function)).unzip();
+        let terms = Vec::from_iter(has_latency.into_iter().chain(filter));
+        let condition = (!terms.is_empty()).then(|| Sql::all(terms));
+        let output = self.with_rows(condition.clone(), preferred, plan)?;
+        let may_mix = preferred == Some(Side::Server) && self.context.names_servers;
+        let timeouts = self.context.family.metric("timeout").filter(|_| may_mix);
+        let timeouts = timeouts.map(|metric| TableMetric {
+            metric,
+            family: self.context.family,
+            table: self.context.table,
+        });
+        let sum = |this: &mut Self| timeouts?.sum(this.registry);
+        let Some(timeouts) = self.with_rows(Some(is_from(Side::Client)), None, sum) else {
+            return Ok(output);
+        };
+        let of_all_rows = self.with_rows(condition, None, plan)?.sql;
+        Ok(Output { sql: Sql::Call("if", vec![positive(timeouts), of_all_rows, output.sql]), ..output })
+    }
+
+    /// Plans aggregates of the rows that satisfy a condition, and of those only one side's if it has any.
+    fn with_rows<T>(
+        &mut self,
+        condition: Option<Sql>,
+        side: Option<Side>,
+        plan: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        (self.registry.condition, self.registry.preferred_rows) = (condition, side.map(is_from));
+        let planned = plan(self);
+        (self.registry.condition, self.registry.preferred_rows) = (None, None);
+        planned
+    }
+
+    /// If the function is a statistic of a latency, the condition that a row has that latency.
+    fn has_latency(&self, function: &Function) -> Option<Sql> {
+        let (Function::Avg(name)
+        | Function::Mean(name)
+        | Function::Stddev(name)
+        | Function::Quantile { metric: name, .. }
+        | Function::Apdex { metric: name, .. }) = function
+        else {
+            return None;
+        };
+        let metric = self.context.family.metric(&name.text)?;
+        let bound = TableMetric { metric, family: self.context.family, table: self.context.table };
+        match metric.source {
+            Source::Latency { prefix } => Some(bound.part(prefix, "_count")),
+            Source::SingleLatency { column } => Some(bound.column(column)),
+            Source::Counter(_) | Source::Ratio { .. } | Source::Rows => None,
+        }
+        .map(positive)
     }
 
     fn function(&mut self, function: &Function, at: Position) -> Result<Output, Error> {
@@ -126,12 +192,12 @@ impl Planner<'_> {
     }
 
     fn metric(&self, name: &Name) -> Result<TableMetric, Error> {
-        if let Some(metric) = self.family.metric(&name.text) {
-            return Ok(TableMetric { metric, family: self.family, table: self.table });
+        if let Some(metric) = self.context.family.metric(&name.text) {
+            return Ok(TableMetric { metric, family: self.context.family, table: self.context.table });
         }
-        self.tag_argument(name)?;
+        self.context.tag_argument(name)?;
         Err(Error::at(name.position, format!("{} is a tag, not a metric", clip(&name.text)))
-            .hint(format!("SHOW METRICS FROM {} lists the metrics", self.family.name)))
+            .hint(format!("SHOW METRICS FROM {} lists the metrics", self.context.family.name)))
     }
 
     /// Applies an aggregate that preserves the metric's unit.
@@ -146,19 +212,19 @@ impl Planner<'_> {
 
     fn sum(&mut self, metric: TableMetric, at: Position) -> Result<Sql, Error> {
         let name = metric.metric.name;
-        metric.sum(&mut self.registry).ok_or_else(|| {
+        metric.sum(self.registry).ok_or_else(|| {
             Error::at(at, format!("{name} is a ratio and cannot be summed")).hint(format!("use Avg({name})"))
         })
     }
 
     fn average(&mut self, metric: TableMetric, at: Position) -> Result<Output, Error> {
-        if let Some(mean) = metric.mean(&mut self.registry) {
+        if let Some(mean) = metric.mean(self.registry) {
             return Ok(Output::metric(mean, metric.metric.unit));
         }
-        let seconds = self.seconds();
+        let seconds = rate::seconds(self.context, self.registry, self.needs);
         if metric.metric.name == "flow_load" {
             // A flow is in each row once, however long the row's interval is.
-            let interval = Sql::Integer(self.table.interval.unwrap_or(1).into());
+            let interval = Sql::Integer(self.context.table.interval.unwrap_or(1).into());
             let total = Sql::Infix("*", vec![self.sum(metric, at)?, interval]);
             return Ok(Output::metric(total.divided_by(seconds), metric.metric.unit));
         }
@@ -166,13 +232,12 @@ impl Planner<'_> {
     }
 
     fn maximum(&mut self, metric: TableMetric) -> Sql {
-        metric.maximum(&mut self.registry).unwrap_or_else(|| self.sampled("max", "", vec![], metric))
+        metric.maximum(self.registry).unwrap_or_else(|| self.sampled("max", "", vec![], metric))
     }
 
     fn mean_of_samples(&mut self, metric: TableMetric) -> Sql {
         let is_latency = matches!(metric.metric.source, Source::SingleLatency { .. });
-        let of_requests =
-            metric.weight().filter(|_| is_latency).and_then(|_| metric.mean(&mut self.registry));
+        let of_requests = metric.weight().filter(|_| is_latency).and_then(|_| metric.mean(self.registry));
         of_requests.unwrap_or_else(|| self.sampled("avg", "", vec![], metric))
     }
 
@@ -184,7 +249,7 @@ impl Planner<'_> {
         parameters: Vec<Sql>,
         metric: TableMetric,
     ) -> Sql {
-        match metric.samples(&mut self.registry) {
+        match metric.samples(self.registry) {
             Samples::Rows { value, keep, weight } => {
                 let weight = weight.filter(|_| function.ends_with("Weighted"));
                 let arguments = [Some(value), weight, Some(keep)].into_iter().flatten().collect();
@@ -206,7 +271,7 @@ impl Planner<'_> {
     }
 
     fn last(&mut self, metric: TableMetric) -> Sql {
-        match metric.samples(&mut self.registry) {
+        match metric.samples(self.registry) {
             Samples::Rows { value, keep, .. } => self.registry.aggregate(Aggregate {
                 function: "argMax",
                 combinators: "OrNullIf",
@@ -218,7 +283,7 @@ impl Planner<'_> {
     }
 
     fn map_keys(&mut self, name: &Name) -> Result<Output, Error> {
-        let TagValue::Map { column } = &self.tag_argument(name)?.displayed().value else {
+        let TagValue::Map { column } = &self.context.tag_argument(name)?.displayed().value else {
             return Err(Error::at(name.position, format!("{} is not a map", clip(&name.text))));
         };
         let keys = Sql::Call("mapKeys", vec![Sql::Column(column)]);

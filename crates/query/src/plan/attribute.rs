@@ -10,7 +10,7 @@ use metaflow_schema::{
 
 use super::tag::{self, Sides};
 use crate::{
-    Error, Position,
+    error::{Error, Position},
     render::{Sql, attribute_text, has_attributes, search},
 };
 

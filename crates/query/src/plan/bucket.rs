@@ -4,10 +4,10 @@
 
 use metaflow_schema::Table;
 
-use super::{Planner, metric::row_seconds};
+use super::{context::Context, end::End, metric::row_seconds};
 use crate::{
-    Error, Position,
     clock::Clock,
+    error::{Error, Position},
     render::{
         Sql,
         select::{Fill, Output},
@@ -80,45 +80,43 @@ pub(super) fn of_value(step: Step, time: Output, clock: &Clock, at: Position) ->
     }))
 }
 
-impl Planner<'_> {
-    /// Plans how empty buckets are filled.
-    pub(super) fn fill(&self) -> Result<Option<Fill>, Error> {
-        let fill = self.selection.step.and_then(|step| step.fill);
-        let (Some(empty), Some(micros)) = (fill, self.bucket_micros) else { return Ok(None) };
-        let is_bucket = |at: &usize| {
-            let value = &self.selection.columns[*at].value;
-            matches!(value.kind, ExprKind::Bucket) || value.step().is_some()
-        };
-        let bucket = (0..self.outputs.len()).find(is_bucket);
-        let days = local_days(micros, self.clock);
-        let Some(output) = bucket.filter(|_| self.grouped) else { return Ok(None) };
-        let step = match (days, micros % 1_000_000) {
-            (Some(days), _) => Sql::Call("toIntervalDay", vec![Sql::Integer(days.into())]),
-            (None, 0) => Sql::Integer(i128::from(micros / 1_000_000)),
-            (None, _) => Sql::Float(micros as f64 / 1e6),
-        };
-        let range = match (self.range.lower, micros % 1_000_000) {
-            (Some(lower), 0) => {
-                let (width, interval) =
-                    ((micros / 1_000_000) as i64, i64::from(self.table.interval.unwrap_or(1)));
-                // A row's timestamp is the start of its interval, so a row that starts before the bound is
-                // excluded.
-                let first = (lower + interval - 1).div_euclid(interval) * interval;
-                let end = self.range.upper.unwrap_or_else(|| i64::from(self.clock.now_seconds)) + 1;
-                let end = self.before_end(first..end).end.max(first);
-                let local = days.and_then(|days| self.clock.start_of_days(first, days));
-                Some((local.unwrap_or_else(|| first.div_euclid(width) * width), end))
-            }
-            _ => None,
-        };
-        if let Some((from, to)) = range
-            && i128::from(to - from) * 1_000_000 / i128::from(micros) > FILLED_MAX
-        {
-            let at = self.selection.columns[output].value.position;
-            return Err(Error::at(at, format!("more than {FILLED_MAX} buckets"))
-                .hint("use wider buckets or a shorter time range"));
+/// Plans how empty buckets are filled.
+pub(super) fn fill(context: &Context<'_>, early_end: End) -> Result<Option<Fill>, Error> {
+    let fill = context.selection.step.and_then(|step| step.fill);
+    let (Some(empty), Some(micros)) = (fill, context.bucket_micros) else { return Ok(None) };
+    let is_bucket = |at: &usize| {
+        let value = &context.selection.columns[*at].value;
+        matches!(value.kind, ExprKind::Bucket) || value.step().is_some()
+    };
+    let bucket = (0..context.selection.columns.len()).find(is_bucket);
+    let days = local_days(micros, context.clock);
+    let Some(output) = bucket.filter(|_| context.grouped) else { return Ok(None) };
+    let step = match (days, micros % 1_000_000) {
+        (Some(days), _) => Sql::Call("toIntervalDay", vec![Sql::Integer(days.into())]),
+        (None, 0) => Sql::Integer(i128::from(micros / 1_000_000)),
+        (None, _) => Sql::Float(micros as f64 / 1e6),
+    };
+    let range = match (context.range.lower, micros % 1_000_000) {
+        (Some(lower), 0) => {
+            let (width, interval) =
+                ((micros / 1_000_000) as i64, i64::from(context.table.interval.unwrap_or(1)));
+            // A row's timestamp is the start of its interval, so a row that starts before the bound is
+            // excluded.
+            let first = (lower + interval - 1).div_euclid(interval) * interval;
+            let end = context.range.upper.unwrap_or_else(|| i64::from(context.clock.now_seconds)) + 1;
+            let end = early_end.cut(first..end).end.max(first);
+            let local = days.and_then(|days| context.clock.start_of_days(first, days));
+            Some((local.unwrap_or_else(|| first.div_euclid(width) * width), end))
         }
-        let zone = days.map(|_| self.clock.zone().to_owned());
-        Ok(Some(Fill { output, step, range, null: empty == selection::Fill::Null, zone }))
+        _ => None,
+    };
+    if let Some((from, to)) = range
+        && i128::from(to - from) * 1_000_000 / i128::from(micros) > FILLED_MAX
+    {
+        let at = context.selection.columns[output].value.position;
+        return Err(Error::at(at, format!("more than {FILLED_MAX} buckets"))
+            .hint("use wider buckets or a shorter time range"));
     }
+    let zone = days.map(|_| context.clock.zone().to_owned());
+    Ok(Some(Fill { output, step, range, null: empty == selection::Fill::Null, zone }))
 }

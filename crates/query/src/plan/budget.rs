@@ -7,13 +7,16 @@
 
 use std::cell::{Cell, RefCell};
 
+use metaflow_counting::sql::Seconds;
 use metaflow_schema::retention::Signal;
 
 use crate::{
-    Error, Position, Regexes, ResultColumn, Statement,
+    column::ResultColumn,
+    error::{Error, Position},
     re2::{compiled_size, disambiguate},
-    render::{SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, counting::Seconds, id_set, with_constants},
+    render::{Regexes, SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, id_set, with_constants},
     rollup::{Freshness, Retained, hull},
+    statement::{Coverage, Statement},
 };
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
@@ -39,6 +42,7 @@ pub(crate) struct Budget {
     reads: RefCell<Vec<String>>,
     freshness: RefCell<Option<Freshness>>,
     seconds: RefCell<Option<Seconds>>,
+    coverage: RefCell<Option<Coverage>>,
     retained: RefCell<Retained>,
     dropped: Cell<Option<(i64, &'static str)>>,
 }
@@ -122,6 +126,10 @@ impl Budget {
         self.seconds.replace(hull(self.seconds.take(), Some(seconds)));
     }
 
+    pub(crate) fn record_coverage(&self, coverage: Option<Coverage>) {
+        self.coverage.replace(coverage);
+    }
+
     /// Extends [`Statement::retained`].
     pub(crate) fn record_retained(&self, retained: Retained) {
         self.retained.borrow_mut().merge(retained);
@@ -170,6 +178,7 @@ impl Budget {
             reads,
             freshness,
             seconds,
+            coverage: self.coverage.take(),
             retained: self.retained.take(),
             dropped,
             ..Statement::new(sql, columns, rows)

@@ -14,10 +14,10 @@ use super::{
     value::{self, unknown_column},
 };
 use crate::{
-    ColumnKind, Error, Position,
-    clock::Clock,
+    clock::{Clock, is_timezone},
+    column::ColumnKind,
+    error::{Error, Position},
     functions::{Function, Multiplier, SCALARS, Signature},
-    is_timezone,
     render::{Sql, derived::VARIABLES, select::Output},
     selection::{
         Expr, ExprKind, Literal, Relation,

@@ -4,34 +4,30 @@
 //! and prefers the client's rows; any other is about services and prefers the server's. So does the relation
 //! `requests`. In the logs themselves, a row is a row.
 
+use metaflow_counting::{
+    rules::{Counting, Links, REQUEST_COLUMNS, SERVER_COLUMNS, Side, findings::SpanPlan, peers::Peers},
+    sql::Seconds,
+};
 use metaflow_schema::{
     Table,
     catalog::{LogicalTable, TagValue},
     enums::SignalSource,
-    metrics::Source,
     rollup::Rollup,
     tables::L7_FLOW_LOG,
 };
 
 use super::{
-    Planner,
-    filter::Subjects as _,
-    metric::{TableMetric, positive},
+    context::Context,
+    end::End,
+    needs::Needs,
+    peers::name_peers,
     range::{END, Range},
-    tag,
+    spans, tag,
 };
 use crate::{
-    Error, format_time,
-    render::{
-        Sql,
-        counting::{
-            Counting, Generations, REQUEST_COLUMNS, SERVER_COLUMNS, Seconds, Side, findings::SpanPlan,
-        },
-        peers::Peers,
-        select::{Output, Plan},
-    },
+    clock::format_time,
+    render::{Registry, Sql, counting::Counts, select::Plan, text},
     rollup::{Freshness, Progress},
-    selection::{Aggregate as Function, Predicate},
 };
 
 /// Columns that identify the observation point. A query of metrics that refers to one gets all observations.
@@ -171,144 +167,91 @@ pub(super) fn utc(second: i64) -> String {
     format_time(second * 1_000_000, None).unwrap_or_default()
 }
 
-impl Planner<'_> {
+/// Selects the raw rows that count for a planned query.
+pub(super) struct RawRows<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) registry: &'a Registry,
+    pub(super) needs: &'a Needs,
+}
+
+impl RawRows<'_> {
     /// Completes a filter on a range of a raw table, so that peers are named and only the rows that count
     /// remain. `bounds` is the same range before it was rounded to the table's interval.
-    pub(super) fn raw_rows(
+    pub(super) fn select(
         &self,
         table: &'static Table,
         (bounds, range): (Range, Seconds),
         filter: Option<Sql>,
     ) -> (Option<Sql>, Option<Peers>) {
-        let (filter, peers) = self.name_peers(table, bounds, filter);
-        (self.count_once(table, self.before_end(range), self.with_end(table, filter)), peers)
+        let (filter, peers) = name_peers(self.context, self.registry, table, bounds, filter);
+        let end = End::of(self.context, self.needs);
+        (self.count_once(table, end.cut(range), end.add_to(table, filter)), peers)
     }
 
     /// Adds the condition that selects the rows that the job has chosen.
     fn count_once(&self, table: &'static Table, range: Seconds, filter: Option<Sql>) -> Option<Sql> {
-        let Some(preferred) = self.preferred else { return filter };
-        self.record_read(&format!("{}.{}", table.database, table.name), &range);
-        let closed_until = self.clock.store.closed_until();
-        let has_attribute = self.has_attribute(filter.as_ref());
-        let spans = self.plan_spans(table, &range, has_attribute.is_some());
+        let Some(preferred) = self.context.preferred else { return filter };
+        record_read(self.context, &format!("{}.{}", table.database, table.name), &range);
+        let closed_until = self.context.clock.store.closed_until();
+        let has_attribute = spans::has_attribute(self.context, self.registry, filter.as_ref());
+        let spans =
+            spans::plan(self.context, self.registry, self.needs, table, &range, has_attribute.is_some());
         let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
         // A filter on the client would not find the rows that only get its name later.
         let may_narrow = is_long && !spans.joined.as_ref().is_some_and(|joined| joined.names_clients);
         let has_attribute = has_attribute.filter(|_| !spans.is_empty());
         let SpanPlan { spans, joined, stand_ins } = spans;
-        let counting = Counting {
+        let servers = Sql::all(server_conditions(filter.as_ref()));
+        let rule = Counting {
             spans,
             joined,
             stand_ins,
-            has_attribute,
-            table: table.number,
+            has_attribute: has_attribute.as_ref().map(text),
+            links: Links(table),
             preferred,
-            servers: server_conditions(filter.as_ref()),
-            narrowing: filter.clone().filter(|filter| may_narrow && is_selective(filter)),
+            servers: text(&servers),
             range,
             closed_until,
-            generations: self.generations(),
+            generations: self.context.generations(),
         };
-        Some(Sql::all(filter.into_iter().chain([Sql::Counts(Box::new(counting))]).collect()))
+        let narrowing = filter.clone().filter(|filter| may_narrow && is_selective(filter));
+        let counts = Sql::Counts(Box::new(Counts { rule, servers, narrowing }));
+        Some(Sql::all(filter.into_iter().chain([counts]).collect()))
     }
+}
 
-    pub(super) fn generations(&self) -> Generations {
-        Generations::Published { is_distributed: self.is_distributed }
-    }
-
-    /// Records that counted rows are read from `source`, and what that makes the result subject to.
-    pub(super) fn record_read(&self, source: &str, range: &Seconds) {
-        let Progress { minutes_until, stale, late_since, .. } = self.clock.store.rollups.unwrap_or_default();
-        let open = (range.end > minutes_until.into()).then(|| range.start.max(minutes_until.into()));
-        let is_behind =
-            self.clock.store.rollups.is_some_and(|it| it.lag_seconds(self.clock.now_seconds).is_some());
-        let behind = open.filter(|_| is_behind).map(|open| {
-            // Without any rollups, there is no time at which they stopped.
-            let since = if minutes_until == 0 { open } else { minutes_until.into() };
-            format!(
-                "the rollups are behind: since {} UTC, counts come from raw rows and may be too low",
-                utc(since)
-            )
-        });
-        let stale = (range.start < stale.1.into() && range.end > stale.0.into()).then(|| {
-            let [from, to] = [stale.0, stale.1].map(|second| utc(second.into()));
-            format!(
-                "the rollups are behind: some rows for {from} to {to} UTC may not be counted yet, because \
-                 they arrived late or their shard was unreachable"
-            )
-        });
-        let late = late_since.map(i64::from).filter(|it| *it < range.end).map(|it| it.max(range.start));
-        let provisional_since =
-            open.into_iter().chain(late).min().and_then(|since| u32::try_from(since).ok());
-        let late = late.filter(|since| *since < minutes_until.into()).map(|since| {
-            format!("rows that arrived late for {} UTC or later may not be counted yet", utc(since))
-        });
-        // Nodes forget their late rows by the time that a running job would have counted them.
-        let late = late.or_else(|| {
-            let note = "rows that arrived late may not be counted yet, because the rollups only reach";
-            (is_behind && open.is_none()).then(|| format!("{note} {} UTC", utc(minutes_until.into())))
-        });
-        let freshness = Freshness { provisional_since, lag: behind.or(stale), late, ..Freshness::default() };
-        self.budget.record_read(describe_read(source, range), freshness);
-    }
-
-    /// Plans an aggregate. The sides' latencies differ by the network's, so a statistic of a latency uses the
-    /// preferred side's rows, and the others only in groups without any. Around their timeouts, clients' rows
-    /// replace the server's. A group with such timeouts uses all rows, or it would leave out the slow ones.
-    /// A total of all servers does not, because one timeout would add those that have no agent.
-    pub(super) fn aggregate_one_side(
-        &mut self,
-        function: &Function,
-        filter: Option<&Predicate>,
-        plan: impl Fn(&mut Self) -> Result<Output, Error>,
-    ) -> Result<Output, Error> {
-        let filter = filter.map(|filter| self.scope().condition(filter)).transpose()?;
-        self.require(function);
-        self.needs.conditions.extend(filter.clone());
-        let (preferred, has_latency) = self.preferred.zip(self.has_latency(function)).unzip();
-        let terms = Vec::from_iter(has_latency.into_iter().chain(filter));
-        let condition = (!terms.is_empty()).then(|| Sql::all(terms));
-        let output = self.with_rows(condition.clone(), preferred, &plan)?;
-        let may_mix = preferred == Some(Side::Server) && self.names_servers;
-        let timeouts = self.family.metric("timeout").filter(|_| may_mix);
-        let timeouts = timeouts.map(|metric| TableMetric { metric, family: self.family, table: self.table });
-        let sum = |this: &mut Self| timeouts?.sum(&mut this.registry);
-        let Some(timeouts) = self.with_rows(Some(Side::Client.rows()), None, sum) else { return Ok(output) };
-        let of_all_rows = self.with_rows(condition, None, &plan)?.sql;
-        Ok(Output { sql: Sql::Call("if", vec![positive(timeouts), of_all_rows, output.sql]), ..output })
-    }
-
-    /// Plans aggregates of the rows that satisfy a condition, and of those only one side's if it has any.
-    fn with_rows<T>(
-        &mut self,
-        condition: Option<Sql>,
-        side: Option<Side>,
-        plan: impl FnOnce(&mut Self) -> T,
-    ) -> T {
-        (self.registry.condition, self.registry.preferred_rows) = (condition, side.map(Side::rows));
-        let planned = plan(self);
-        (self.registry.condition, self.registry.preferred_rows) = (None, None);
-        planned
-    }
-
-    /// If the function is a statistic of a latency, the condition that a row has that latency.
-    fn has_latency(&self, function: &Function) -> Option<Sql> {
-        let (Function::Avg(name)
-        | Function::Mean(name)
-        | Function::Stddev(name)
-        | Function::Quantile { metric: name, .. }
-        | Function::Apdex { metric: name, .. }) = function
-        else {
-            return None;
-        };
-        let metric = self.family.metric(&name.text)?;
-        let bound = TableMetric { metric, family: self.family, table: self.table };
-        match metric.source {
-            Source::Latency { prefix } => Some(bound.part(prefix, "_count")),
-            Source::SingleLatency { column } => Some(bound.column(column)),
-            Source::Counter(_) | Source::Ratio { .. } | Source::Rows => None,
-        }
-        .map(super::metric::positive)
-    }
+/// Records that counted rows are read from `source`, and what that makes the result subject to.
+pub(super) fn record_read(context: &Context<'_>, source: &str, range: &Seconds) {
+    let Progress { minutes_until, stale, late_since, .. } = context.clock.store.rollups.unwrap_or_default();
+    let open = (range.end > minutes_until.into()).then(|| range.start.max(minutes_until.into()));
+    let is_behind =
+        context.clock.store.rollups.is_some_and(|it| it.lag_seconds(context.clock.now_seconds).is_some());
+    let behind = open.filter(|_| is_behind).map(|open| {
+        // Without any rollups, there is no time at which they stopped.
+        let since = if minutes_until == 0 { open } else { minutes_until.into() };
+        format!(
+            "the rollups are behind: since {} UTC, counts come from raw rows and may be too low",
+            utc(since)
+        )
+    });
+    let stale = (range.start < stale.1.into() && range.end > stale.0.into()).then(|| {
+        let [from, to] = [stale.0, stale.1].map(|second| utc(second.into()));
+        format!(
+            "the rollups are behind: some rows for {from} to {to} UTC may not be counted yet, because \
+             they arrived late or their shard was unreachable"
+        )
+    });
+    let late = late_since.map(i64::from).filter(|it| *it < range.end).map(|it| it.max(range.start));
+    let provisional_since = open.into_iter().chain(late).min().and_then(|since| u32::try_from(since).ok());
+    let late = late.filter(|since| *since < minutes_until.into()).map(|since| {
+        format!("rows that arrived late for {} UTC or later may not be counted yet", utc(since))
+    });
+    // Nodes forget their late rows by the time that a running job would have counted them.
+    let late = late.or_else(|| {
+        let note = "rows that arrived late may not be counted yet, because the rollups only reach";
+        (is_behind && open.is_none()).then(|| format!("{note} {} UTC", utc(minutes_until.into())))
+    });
+    let freshness = Freshness { provisional_since, lag: behind.or(stale), late, ..Freshness::default() };
+    context.budget.record_read(describe_read(source, range), freshness);
 }

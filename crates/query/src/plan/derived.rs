@@ -7,8 +7,9 @@ use super::{
     value,
 };
 use crate::{
-    ColumnKind, Error, Position,
     clock::Clock,
+    column::ColumnKind,
+    error::{Error, Position},
     relation::{Derived, FillStep, Join, WithFill},
     render::{
         Aggregate, Sql,
@@ -222,5 +223,11 @@ impl Subjects for Inputs<'_> {
 
     fn holds(&mut self, subject: &Expr) -> Result<Sql, Error> {
         self.is_true(subject)
+    }
+}
+
+impl SortKey {
+    fn new(sort: &Sort, sql: Sql) -> Self {
+        Self { sql, descending: sort.descending, nulls_first: sort.nulls_first, fill: None }
     }
 }

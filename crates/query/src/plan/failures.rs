@@ -8,7 +8,7 @@ use metaflow_schema::{
 
 use super::metric::row_value;
 use crate::{
-    Error, Position,
+    error::{Error, Position},
     render::{Registry, Sql, select::Plan},
 };
 

@@ -3,7 +3,7 @@
 //! On two-sided rows, a name without a side suffix matches either side.
 
 mod compare;
-mod having;
+pub(super) mod having;
 mod text_index;
 
 use metaflow_schema::{
@@ -20,9 +20,8 @@ use super::{
     value,
 };
 use crate::{
-    Error,
     clock::Clock,
-    error::clip,
+    error::{Error, clip},
     render::Sql,
     selection::{Column, Expr, ExprKind, Predicate, Relation, call::Callee},
 };

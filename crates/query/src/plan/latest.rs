@@ -3,61 +3,23 @@
 //! No table is sorted by time, so ClickHouse would read the whole range for twenty rows. If the last seconds
 //! fill the list, no earlier row can be on it. Otherwise the caller looks further back.
 
+use metaflow_counting::view::{Fact, LISTED_TABLES};
 use metaflow_schema::{Table, tables::LOGS};
 
 use super::range::{self, first_stored};
 use crate::{
-    ROWS_DEFAULT, Request,
     clock::Clock,
+    look::{Look, Narrowed},
+    request::{ROWS_DEFAULT, Request},
     selection::{Expr, ExprKind, Operator, Selection, field},
-    view::{Fact, LISTED_TABLES},
 };
 
 /// Includes the time until rows count.
 const FIRST_SECONDS: i64 = 20;
 /// Logs are sorted by service within each hour, so a shorter look would save little.
 const FIRST_LOG_SECONDS: i64 = 900;
-/// How much further to look after finding nothing new. Ingestion may only be behind, with millions of rows.
-const EMPTY_FACTOR: i64 = 8;
-/// After a longer pause, the whole range is read.
-const PAUSE_SECONDS_MAX: i64 = 3_600;
 /// Reading this many rows costs less than planning a second statement.
 const CHEAP_ROWS_MAX: i64 = 100_000;
-
-/// One attempt to find the latest rows. The default is the first.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Look {
-    seconds: i64,
-    /// What the previous attempt returned.
-    rows_found: u64,
-}
-
-/// Says that a statement reads only the end of its range.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Narrowed {
-    look: Look,
-    limit: u64,
-}
-
-impl Narrowed {
-    /// Whether a result with this many rows is that of the whole range.
-    pub fn is_complete(self, rows: u64) -> bool {
-        rows >= self.limit
-    }
-
-    /// The next attempt after an incomplete result. `None` is for the whole range.
-    pub fn widen(self, rows_found: u64) -> Option<Look> {
-        let seconds = if rows_found > self.look.rows_found {
-            self.look.seconds.saturating_mul(4 * self.limit.cast_signed()) / rows_found.cast_signed()
-        } else if rows_found > 0 && 2 * self.look.seconds < PAUSE_SECONDS_MAX {
-            // A periodic job may have left an earlier burst.
-            (self.look.seconds * EMPTY_FACTOR).min(PAUSE_SECONDS_MAX)
-        } else {
-            Some(self.look.seconds * EMPTY_FACTOR).filter(|it| *it < PAUSE_SECONDS_MAX)?
-        };
-        Some(Look { seconds, rows_found })
-    }
-}
 
 /// Applies [`crate::Options::look`] to the outermost query. `None` leaves it its whole range.
 pub(crate) fn narrow(selection: &mut Selection, request: &Request<'_>, clock: &Clock) -> Option<Narrowed> {

@@ -17,11 +17,13 @@ use super::{
     tag::{self, Sides},
 };
 use crate::{
-    Error, ROWS_DEFAULT, Request, ResultColumn, Selection, Statement,
     clock::Clock,
-    error::clip,
+    column::ResultColumn,
+    error::{Error, clip},
     render::{Registry, Sql, attribute_text, listing, source_of, text},
-    selection::{Expr, ExprKind, Name, Predicate, Relation, field},
+    request::{ROWS_DEFAULT, Request},
+    selection::{Expr, ExprKind, Name, Predicate, Relation, Selection, field},
+    statement::Statement,
 };
 
 pub(crate) use listing::Page;
@@ -97,8 +99,8 @@ impl TagValues<'_> {
 
     /// The names of a kind, without the pods and containers that ended before the table's oldest row.
     fn names_of(&self, kind: Kind) -> String {
-        let oldest =
-            range::first_stored(self.source.written_table(Range::default(), None, self.clock), self.clock);
+        let table = self.source.written_table(Range::default(), None, self.clock);
+        let oldest = range::first_stored(range::longest_kept(table), self.clock);
         let since = Range { lower: Some(oldest), upper: None }.used_since(self.clock);
         match since.filter(|_| SHORT_LIVED_KINDS.contains(&kind)) {
             Some(since) => {

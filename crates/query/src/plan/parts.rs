@@ -3,165 +3,87 @@
 //! The planned table only defines what the query means: to which interval its range is rounded, and what a
 //! sample is. Coarser rows are read wherever they give the same result.
 
+use metaflow_counting::{
+    rules::Side,
+    sql::{Seconds, within},
+};
 use metaflow_schema::{
     Column, Role, Table,
     enums::Kind,
-    metrics::{COMPUTED, Source},
+    metrics::COMPUTED,
     rollup::{Level, Rollup},
     tables::rollup::MANIFEST,
 };
 
 use super::{
-    Planner,
-    counting::columns,
+    context::{Context, MINUTE, Sources},
+    counting::{RawRows, columns, record_read},
+    end::End,
     failures,
-    range::{END, Range, first_stored},
+    needs::Needs,
+    range::{END, Range, first_stored, longest_kept},
     tag,
 };
 use crate::{
     clock::Clock,
-    render::{
-        Registry, Sql,
-        counting::{Seconds, Side, within},
-        parts::Part,
-        select::{Output, Plan},
-    },
-    selection::{Aggregate as Function, Arithmetic, Expr, ExprKind, call::Aggregation},
+    render::{Registry, Sql, parts::Part, select::Plan},
 };
 
-const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;
 const DAY: i64 = 86_400;
-
-/// What a query's aggregates need from the rows.
-#[derive(Debug, Default)]
-pub(super) struct Needs {
-    /// The longest interval of rows that still gives their result, if there is one. 0 means raw rows.
-    pub(super) interval_max: Option<i64>,
-    /// The conditions of aggregates such as `sumIf`, and other arguments that a rollup must have as tags.
-    pub(super) conditions: Vec<Sql>,
-    /// Whether a counter is added up.
-    pub(super) has_total: bool,
-    /// Whether something is divided by the length of the whole range.
-    pub(super) has_rate: bool,
-    /// Whether the length of the range or of a bucket is used.
-    pub(super) has_duration: bool,
-    /// Whether names are looked up before the limit.
-    pub(super) sorts_by_name: bool,
-}
-
-/// How the tables of a plan limit the time that it covers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Sources {
-    /// See [`reads_older_hours`].
-    pub(super) has_older_hours: bool,
-    /// Whether its last rows are the agents' per-minute ones.
-    pub(super) ends_with_minutes: bool,
-}
 
 impl Sources {
     pub(super) fn of(plan: &Plan, range: Range, clock: &Clock) -> Self {
         let last = plan.registry.parts.last().map_or(plan.table, |part| part.table);
+        let ends_with_minutes = Rollup::of(last).is_some_and(|rollup| std::ptr::eq(rollup.raw_minutes, last));
         Self {
             has_older_hours: reads_older_hours(plan, range, clock),
-            ends_with_minutes: Rollup::of(last).is_some_and(|rollup| std::ptr::eq(rollup.raw_minutes, last)),
+            has_only_raw_minutes: plan.registry.parts.is_empty() && ends_with_minutes,
+            ends_with_minutes,
         }
     }
 }
 
-impl Planner<'_> {
-    /// Records what an aggregate needs.
-    pub(super) fn require(&mut self, function: &Function) {
-        use Function as F;
-        let name = match function {
-            F::Distinct { tags, .. } | F::TopK { tags, .. } | F::Any(tags) => {
-                let Some(time) = tags.iter().find(|tag| tag.text == "time") else { return };
-                time
-            }
-            F::Count | F::Keys(_) => return self.needs.interval_max = Some(0),
-            F::Sum(name) | F::Avg(name) | F::Mean(name) | F::Max(name) | F::Min(name) | F::Stddev(name) => {
-                name
-            }
-            F::Spread(name) | F::RelativeSpread(name) | F::Last(name) | F::Distribution(name) => name,
-            F::Quantile { metric, .. } | F::Apdex { metric, .. } => metric,
-            F::CountUpTo { metric, .. } | F::Histogram { metric, .. } => metric,
-        };
-        let source = self.family.metric(&name.text).map(|metric| metric.source);
-        let interval = match (function, source) {
-            // Only the agent knows the distinct flows of a minute. Rollups may add up those of its seconds.
-            (_, Some(Source::Counter(["flow_load"]))) => 0,
-            (F::Sum(_) | F::Avg(_), Some(Source::Counter(_))) => return self.needs.has_total = true,
-            (F::Sum(_) | F::Avg(_), Some(Source::Latency { .. } | Source::Ratio { .. })) => return,
-            (F::Max(_), Some(Source::Latency { .. } | Source::SingleLatency { .. })) => return,
-            (F::Max(_) | F::Min(_), None) => return,
-            (F::Mean(_) | F::Last(_), Some(Source::Latency { .. })) => 0,
-            // Rollups have only this latency's histogram.
-            (_, Some(Source::Latency { prefix: "rrt" })) => return,
-            // It is sampled once per minute, in any table.
-            (F::Max(_), Some(Source::Counter(["pending"]))) => MINUTE,
-            (F::Distinct { .. }, None) | (_, Some(Source::Counter(_) | Source::Ratio { .. })) => self.unit(),
-            _ => 0,
-        };
-        self.needs.interval_max = Some(self.needs.interval_max.map_or(interval, |it| it.min(interval)));
-    }
+/// Divides the range of a planned query.
+pub(super) struct Rollups<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) registry: &'a mut Registry,
+    pub(super) needs: &'a mut Needs,
+}
 
-    /// Records what one of ClickHouse's aggregates needs. Its arguments are computed for each row, so it
-    /// needs the raw ones, unless it only adds up counters or ignores how often a tag's value occurs.
-    pub(super) fn require_for_call(&mut self, call: &Aggregation, arguments: &[Expr], planned: &[Output]) {
-        const OF_SETS: [&str; 8] =
-            ["min", "max", "any", "uniq", "uniqExact", "uniqCombined", "uniqHLL12", "groupUniqArray"];
-        if OF_SETS.contains(&call.function.name) {
-            return self.needs.conditions.extend(planned.iter().map(|it| it.sql.clone()));
-        }
-        if call.function.name != "sum" || !arguments.first().is_some_and(|it| self.is_additive(it)) {
-            self.needs.interval_max = Some(0);
-        }
-        self.needs.conditions.extend(planned.last().filter(|_| call.is_conditional).map(|it| it.sql.clone()));
-    }
-
-    /// Whether an expression's value for a rollup row is the sum of those for its raw rows.
-    fn is_additive(&self, expr: &Expr) -> bool {
-        let is_constant = |expr: &Expr| matches!(expr.kind, ExprKind::Literal(_));
-        match &expr.kind {
-            ExprKind::Field(name) => self.family.metric(name).is_some_and(
-                |metric| matches!(metric.source, Source::Counter(columns) if columns != ["flow_load"]),
-            ),
-            ExprKind::Arithmetic(left, operator, right) => match operator {
-                Arithmetic::Add | Arithmetic::Subtract => self.is_additive(left) && self.is_additive(right),
-                Arithmetic::Multiply if is_constant(left) => self.is_additive(right),
-                Arithmetic::Multiply | Arithmetic::Divide => self.is_additive(left) && is_constant(right),
-                Arithmetic::Modulo => false,
-            },
-            _ => false,
-        }
-    }
-
+impl Rollups<'_> {
     /// Makes the plan read rollups, if they serve any of its range. `filter` lacks the range's bounds.
-    pub(super) fn read_rollups(&mut self, filter: &[Sql]) -> bool {
-        let Some(rollup) = Rollup::of(self.table).filter(|_| self.grouped) else { return false };
+    pub(super) fn read(&mut self, filter: &[Sql]) -> bool {
+        let Some(rollup) = Rollup::of(self.context.table).filter(|_| self.context.grouped) else {
+            return false;
+        };
         let Some(level) = rollup.levels.iter().copied().find(|level| self.fits(*level, filter)) else {
             return false;
         };
+        self.needs.has_level = true;
         let interval_max = self.interval_max(filter);
-        let range = self.before_end(self.range.rows(self.unit()).start..self.range.rows(self.end_unit()).end);
-        let progress = self.clock.store.rollups.unwrap_or_default();
+        let range = End::of(self.context, self.needs).cut(
+            self.context.range.rows(self.context.unit()).start
+                ..self.context.range.rows(self.context.end_unit()).end,
+        );
+        let progress = self.context.clock.store.rollups.unwrap_or_default();
         let minutes = whole(&range, MINUTE, progress.minutes_until);
         // Hourly rows only exist as rollups.
-        let has_failures = failures::are_aggregated(&self.registry);
-        if interval_max < self.unit().max(MINUTE)
-            || minutes.is_empty() && !self.table.is_rollup() && !has_failures
+        let has_failures = failures::are_aggregated(self.registry);
+        if interval_max < self.context.unit().max(MINUTE)
+            || minutes.is_empty() && !self.context.table.is_rollup() && !has_failures
             || has_failures && !matches!(level, Level::Service | Level::Endpoint)
         {
             return false;
         }
         // Hours outlive minutes. The time that a query without a start covers must not depend on its columns.
         let mut kept = minutes.clone();
-        if self.range.start(self.clock).is_none() && !self.table.is_rollup() {
-            kept.start = kept.start.max(first_stored(rollup.minutes, self.clock));
+        if self.context.range.start(self.context.clock).is_none() && !self.context.table.is_rollup() {
+            kept.start = kept.start.max(first_stored(rollup.minutes, self.context.clock));
         }
         let hours = whole(&kept, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });
         // A day expires before its last hours.
-        let unexpired = hours.start.max(first_stored(rollup.days, self.clock) + DAY)..hours.end;
+        let unexpired = hours.start.max(first_stored(rollup.days, self.context.clock) + DAY)..hours.end;
         let days = whole(&unexpired, DAY, if interval_max < DAY { 0 } else { progress.hours_until });
         self.weigh_rows();
         let (mut parts, mut coarser) = (vec![], &(0..0));
@@ -178,23 +100,11 @@ impl Planner<'_> {
         true
     }
 
-    /// The interval of the planned table.
-    pub(super) fn unit(&self) -> i64 {
-        self.table.interval.unwrap_or(1).into()
-    }
-
-    /// The interval to which the end of the range is rounded. A range that ends with the closed minutes must
-    /// not get the open ones back. Its last hour is incomplete anyway, unlike that of an earlier range.
-    pub(super) fn end_unit(&self) -> i64 {
-        let recent = i64::from(self.clock.now_seconds) - 2 * MINUTE;
-        let ends_now = !self.is_interval_named && self.range.upper.is_some_and(|it| it >= recent);
-        if ends_now { self.unit().min(MINUTE) } else { self.unit() }
-    }
-
     /// Whether a level has the side and all tags that the query uses.
     fn fits(&self, level: Level, filter: &[Sql]) -> bool {
-        let column =
-            |name: &str| Rollup::of(self.table)?.raw_seconds.columns().iter().find(|it| it.name == name);
+        let column = |name: &str| {
+            Rollup::of(self.context.table)?.raw_seconds.columns().iter().find(|it| it.name == name)
+        };
         let has_all = |sql: &Sql, may_measure: bool| {
             let mut is_computed = false;
             sql.walk(&mut |part| is_computed |= matches!(part, Sql::Computed(_)));
@@ -208,7 +118,7 @@ impl Planner<'_> {
                 })
         };
         let mut arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        self.preferred == Some(if level == Level::Edge { Side::Client } else { Side::Server })
+        self.context.preferred == Some(if level == Level::Edge { Side::Client } else { Side::Server })
             && self
                 .registry
                 .keys
@@ -221,22 +131,22 @@ impl Planner<'_> {
 
     /// The longest interval of rows that the query's aggregates and its uses of `time` allow.
     fn interval_max(&self, filter: &[Sql]) -> i64 {
-        let bucket = self.bucket_key();
+        let bucket = self.context.bucket_key();
         let uses_time = |sql: &&Sql| columns(sql).contains(&"time");
         let keys = self.registry.keys.iter().filter(|key| Some(*key) != bucket.as_ref());
         let has_time = keys.chain(filter).chain(&self.needs.conditions).any(|it| uses_time(&it));
-        let step = self.bucket_micros.map(|micros| {
-            let is_local = super::bucket::local_days(micros, self.clock).is_some();
+        let step = self.context.bucket_micros.map(|micros| {
+            let is_local = super::bucket::local_days(micros, self.context.clock).is_some();
             let divides = |seconds: &i64| micros.is_multiple_of(seconds.unsigned_abs() * 1_000_000);
             // Some time zones are not a whole number of hours from UTC.
-            let widest = match (is_local, self.clock.has_whole_hour_offset()) {
+            let widest = match (is_local, self.context.clock.has_whole_hour_offset()) {
                 (false, _) => DAY,
                 (true, true) => HOUR,
                 (true, false) => MINUTE,
             };
-            [widest, widest.min(HOUR), MINUTE].into_iter().find(divides).unwrap_or(1).max(self.unit())
+            [widest, widest.min(HOUR), MINUTE].into_iter().find(divides).unwrap_or(1).max(self.context.unit())
         });
-        [self.needs.interval_max, step, has_time.then(|| self.unit())]
+        [self.needs.interval_max, step, has_time.then(|| self.context.unit())]
             .into_iter()
             .flatten()
             .fold(DAY, i64::min)
@@ -253,22 +163,7 @@ impl Planner<'_> {
                 _ => {}
             }
         }
-        self.registry.inputs = self.inputs();
-    }
-
-    /// The columns and computed values that the keys and aggregates use.
-    pub(super) fn inputs(&self) -> Vec<Sql> {
-        // A part selects at least one column.
-        let mut inputs = vec![Sql::Column("time")];
-        let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        for sql in self.registry.keys.iter().chain(arguments) {
-            sql.walk(&mut |part| {
-                if matches!(part, Sql::Column(_) | Sql::Computed(_) | Sql::Side) && !inputs.contains(part) {
-                    inputs.push(part.clone());
-                }
-            });
-        }
-        inputs
+        self.registry.inputs = inputs(self.registry);
     }
 
     fn rollup_part(&self, table: &'static Table, level: Level, ranges: &[Seconds], filter: &[Sql]) -> Part {
@@ -283,19 +178,24 @@ impl Planner<'_> {
             _ => input.clone(),
         };
         let all = ranges[0].start..ranges[ranges.len() - 1].end;
-        let unreachable = failures::are_aggregated(&self.registry).then_some(Level::Unreachable);
+        let unreachable = failures::are_aggregated(self.registry).then_some(Level::Unreachable);
         let is_level = |level: Level| Sql::Column("level").equals(Sql::Integer(level as i128));
         let mut conditions = vec![
             Sql::any([level].into_iter().chain(unreachable).map(is_level).collect()),
             Sql::any(ranges.iter().map(|range| Sql::Rendered(format!("({})", within(range)))).collect()),
         ];
         conditions.extend_from_slice(filter);
-        conditions.push(Sql::Rendered(self.generations().condition(table.interval.unwrap_or(0), &all)));
+        conditions
+            .push(Sql::Rendered(self.context.generations().condition(table.interval.unwrap_or(0), &all)));
         for range in ranges {
-            self.record_read(&format!("{}.{} by {}", table.database, table.name, level.name()), range);
+            record_read(
+                self.context,
+                &format!("{}.{} by {}", table.database, table.name, level.name()),
+                range,
+            );
             // Rows that the manifest does not list are invisible.
             for table in [table, &MANIFEST] {
-                self.range.record_drops(table, range, self.clock, self.budget);
+                self.context.range.record_drops(table, range, self.context.clock, self.context.budget);
             }
         }
         let values = self.registry.inputs.iter().map(value).collect();
@@ -304,17 +204,20 @@ impl Planner<'_> {
 
     fn raw_part(&self, rollup: &Rollup, range: Seconds, filter: &[Sql]) -> Part {
         // Per-second rows arrive sooner, but there are more of them.
-        let is_recent = range.start >= i64::from(self.clock.now_seconds) - HOUR && !self.is_interval_named;
-        let table = if self.unit() == 1 || is_recent { rollup.raw_seconds } else { rollup.raw_minutes };
+        let is_recent = range.start >= i64::from(self.context.clock.now_seconds) - HOUR
+            && !self.context.is_interval_named;
+        let table =
+            if self.context.unit() == 1 || is_recent { rollup.raw_seconds } else { rollup.raw_minutes };
         let value = |input: &Sql| match input {
             Sql::Column("time" | "first_time" | "last_time") => self.rounded(Sql::Column("time")),
             Sql::Column("source_rows") => Sql::Call("toUInt64", vec![Sql::Integer(1)]),
             _ => input.clone(),
         };
-        self.range.record_drops(table, &range, self.clock, self.budget);
+        self.context.range.record_drops(table, &range, self.context.clock, self.context.budget);
         let conditions = [Sql::Rendered(within(&range))].into_iter().chain(filter.iter().cloned());
         let bounds = Range { lower: Some(range.start), upper: (range.end < END).then(|| range.end - 1) };
-        let (filter, peers) = self.raw_rows(table, (bounds, range), Some(Sql::all(conditions.collect())));
+        let rows = RawRows { context: self.context, registry: self.registry, needs: self.needs };
+        let (filter, peers) = rows.select(table, (bounds, range), Some(Sql::all(conditions.collect())));
         let filter = Sql::all(filter.into_iter().collect());
         let values = self.registry.inputs.iter().map(value).collect();
         Part { table, registry: Registry::of_peers(peers), values, filter }
@@ -322,7 +225,7 @@ impl Planner<'_> {
 
     /// A row's time as the planned table has it.
     fn rounded(&self, time: Sql) -> Sql {
-        match self.unit() {
+        match self.context.unit() {
             MINUTE => Sql::Call("toStartOfMinute", vec![time]),
             HOUR => Sql::Call("toStartOfHour", vec![time]),
             _ => time,
@@ -330,10 +233,25 @@ impl Planner<'_> {
     }
 }
 
+/// The columns and computed values that the keys and aggregates use.
+pub(super) fn inputs(registry: &Registry) -> Vec<Sql> {
+    // A part selects at least one column.
+    let mut inputs = vec![Sql::Column("time")];
+    let arguments = registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+    for sql in registry.keys.iter().chain(arguments) {
+        sql.walk(&mut |part| {
+            if matches!(part, Sql::Column(_) | Sql::Computed(_) | Sql::Side) && !inputs.contains(part) {
+                inputs.push(part.clone());
+            }
+        });
+    }
+    inputs
+}
+
 /// Whether a plan of minutes reads hourly rollups for a range that starts before the minutes do.
 pub(super) fn reads_older_hours(plan: &Plan, range: Range, clock: &Clock) -> bool {
     plan.table.interval == Some(60)
-        && range.start(clock).is_some_and(|start| start < first_stored(plan.table, clock))
+        && range.start(clock).is_some_and(|start| start < first_stored(longest_kept(plan.table), clock))
         && plan.registry.parts.iter().any(|part| part.table.interval > Some(60))
 }
 

@@ -15,18 +15,21 @@ use super::{
     has_field, range,
 };
 use crate::{
-    ColumnKind, Error, Request, ResultColumn, Statement,
     clock::Clock,
+    column::{ColumnKind, ResultColumn},
+    error::Error,
     relation::{Derived, Join, Query},
     render::{
         Sql,
         derived::{COLUMNS_MAX, alias, set_operation},
         select::{self, Output},
     },
+    request::Request,
     selection::{
         Column, Expr, ExprKind, Literal, Predicate, Selection,
         call::{Callee, Subquery},
     },
+    statement::Statement,
 };
 
 /// State for planning one statement.

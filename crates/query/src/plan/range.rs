@@ -1,5 +1,6 @@
 //! A query's time range: the bounds set by its filter, the table that serves it, and the seconds it covers.
 
+use metaflow_counting::{sql::Seconds, view::Fact};
 use metaflow_schema::{
     Table,
     catalog::{self, LogicalTable},
@@ -10,14 +11,12 @@ use metaflow_schema::{
 };
 
 use super::budget::Budget;
-use crate::rollup::Retained;
 use crate::{
-    Error, Request,
     clock::Clock,
-    error::{clip, nearest},
-    render::counting::Seconds,
+    error::{Error, clip, nearest},
+    request::Request,
+    rollup::Retained,
     selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
-    view::Fact,
 };
 
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
@@ -102,6 +101,13 @@ pub(super) fn first_stored(table: &Table, clock: &Clock) -> i64 {
     clock.store.retention.first_second(table, clock.now_seconds.into()).div_euclid(DAY) * DAY
 }
 
+/// The table that has a table's intervals for longest. Rollups outlive the raw minutes.
+pub(super) fn longest_kept(table: &Table) -> &Table {
+    Rollup::of(table)
+        .filter(|rollup| std::ptr::eq(rollup.raw_minutes, table))
+        .map_or(table, |rollup| rollup.minutes)
+}
+
 /// The end of the last partition of a table that was dropped to free disk space, if it is after `start`.
 fn dropped_until(table: &Table, start: i64, clock: &Clock) -> Option<i64> {
     clock.store.fact(Fact::DroppedUntil, table).filter(|until| start < *until)
@@ -133,9 +139,18 @@ impl Range {
         })
     }
 
+    /// A warning if raw minutes are read, and have lost some of the range that the store has rollups for.
+    pub(super) fn raw_minutes_warning(self, table: &Table, clock: &Clock) -> Option<String> {
+        let rollup = Rollup::of(table).filter(|rollup| std::ptr::eq(rollup.raw_minutes, table))?;
+        let start = clock.store.first_second(rollup)?.max(self.lower.unwrap_or(0));
+        let first = first_stored(table, clock);
+        let is_cut = start < first && first_stored(rollup.minutes, clock) < first;
+        Self { lower: Some(start), ..self }.expiry_note(table, clock).filter(|_| is_cut)
+    }
+
     /// Takes the place of [`Self::expiry_note`] where hourly rollups have what a table of minutes has lost.
     pub(super) fn older_hours_notes(self, minutes: &Table, clock: &Clock) -> impl Iterator<Item = String> {
-        let days = clock.store.retention.table_days(minutes).unwrap_or(0);
+        let days = clock.store.retention.table_days(longest_kept(minutes)).unwrap_or(0);
         let unit = if days == 1 { "day" } else { "days" };
         let note = format!(
             "minutes older than {days} {unit} have expired (retention.minute_metrics), so that part of the \
@@ -292,7 +307,8 @@ impl Source {
         if self.table.is_none() && table.interval == Some(1) && range.was_dropped(table, clock) {
             table = self.written_table(range, None, clock);
         }
-        let is_lost = range.start(clock).or(range.upper).is_some_and(|it| it < first_stored(table, clock));
+        let first = first_stored(longest_kept(table), clock);
+        let is_lost = range.start(clock).or(range.upper).is_some_and(|it| it < first);
         let hours = self.family.tables.iter().copied().find(|table| table.interval == Some(3_600));
         hours.filter(|_| is_lost && self.table.is_none()).unwrap_or(table)
     }

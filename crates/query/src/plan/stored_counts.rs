@@ -3,17 +3,19 @@
 //! ClickHouse only uses those for a query on their own keys. So the rows are first counted by that period,
 //! and the planned query adds up those counts. The result is the same for parts that lack the projection.
 
+use metaflow_counting::sql::{Seconds, value_within};
 use metaflow_schema::tables::{SERVICE_ADDRESS, STREAM_LABELS};
 
 use super::{
-    Planner, bucket,
+    bucket,
+    context::Context,
     counting::describe_read,
-    parts::{around, is_service_address, whole},
+    end::End,
+    parts::{around, inputs, is_service_address, whole},
     range::END,
 };
 use crate::render::{
     Registry, Sql,
-    counting::{Seconds, value_within},
     parts::{Part, ROW_COUNT},
 };
 
@@ -29,9 +31,16 @@ struct Counts {
     period_seconds: u32,
 }
 
-impl Planner<'_> {
+/// Reads them for a planned query.
+pub(super) struct StoredCounts<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) registry: &'a mut Registry,
+    pub(super) end: End,
+}
+
+impl StoredCounts<'_> {
     /// Whether the table has stored counts, and the query needs nothing but those and their keys.
-    pub(super) fn only_counts(&self) -> bool {
+    pub(super) fn suffice(&self) -> bool {
         let mut aggregates = self.registry.aggregates.iter();
         let only_counts = aggregates.all(|it| {
             matches!(
@@ -39,12 +48,12 @@ impl Planner<'_> {
                 ("count", "", 0) | ("count", "If", 1) | ("groupUniqArrayArray", "", 1)
             )
         });
-        self.grouped && only_counts && self.counts().next().is_some()
+        self.context.grouped && only_counts && self.counts().next().is_some()
     }
 
     /// Makes the plan read a projection, if one serves any of its range. `filter` lacks the range's bounds.
-    pub(super) fn read_stored_counts(&mut self, filter: &[Sql]) -> bool {
-        let range = self.before_end(self.range.rows(1));
+    pub(super) fn read(&mut self, filter: &[Sql]) -> bool {
+        let range = self.end.cut(self.context.range.rows(1));
         let serves = |counts: Counts| {
             let mut periods = whole(&range, counts.period_seconds.into(), u32::MAX);
             if range.end == END {
@@ -52,18 +61,18 @@ impl Planner<'_> {
             }
             (!periods.is_empty() && self.has_only_keys_of(counts, filter)).then_some((counts, periods))
         };
-        let Some((counts, periods)) = self.counts().filter(|_| self.only_counts()).find_map(serves) else {
+        let Some((counts, periods)) = self.counts().filter(|_| self.suffice()).find_map(serves) else {
             return false;
         };
-        self.registry.inputs = self.inputs();
+        self.registry.inputs = inputs(self.registry);
         self.registry.inputs.push(ROW_COUNT);
         for aggregate in self.registry.aggregates.iter_mut().filter(|it| it.function == "count") {
             aggregate.function = "sum";
             aggregate.arguments.insert(0, ROW_COUNT);
         }
         let unit = if counts.period_seconds == MINUTE_SECONDS { "minute" } else { "hour" };
-        let source = format!("{}.{} counted by {unit}", self.table.database, self.table.name);
-        self.budget.explain(describe_read(&source, &periods));
+        let source = format!("{}.{} counted by {unit}", self.context.table.database, self.context.table.name);
+        self.context.budget.explain(describe_read(&source, &periods));
         let ends = around(&range, &periods).into_iter().map(|end| ("time", end));
         let ranges = [(counts.period, periods)].into_iter().chain(ends);
         self.registry.parts =
@@ -72,7 +81,7 @@ impl Planner<'_> {
     }
 
     fn counts(&self) -> impl Iterator<Item = Counts> + use<> {
-        self.table.projections.iter().filter_map(|projection| {
+        self.context.table.projections.iter().filter_map(|projection| {
             let (period, period_seconds) = projection.counted_period()?;
             Some(Counts { keys: projection.columns, period, period_seconds })
         })
@@ -89,14 +98,14 @@ impl Planner<'_> {
             });
             has_all
         };
-        let address = self.table.columns().iter().find(|column| column.name == "ip");
-        let has_whole_periods = self.bucket_micros.is_some_and(|micros| {
+        let address = self.context.table.columns().iter().find(|column| column.name == "ip");
+        let has_whole_periods = self.context.bucket_micros.is_some_and(|micros| {
             // Some time zones are not a whole number of hours from UTC.
             let is_aligned =
-                period_seconds == MINUTE_SECONDS || bucket::local_days(micros, self.clock).is_none();
+                period_seconds == MINUTE_SECONDS || bucket::local_days(micros, self.context.clock).is_none();
             is_aligned && micros.is_multiple_of(u64::from(period_seconds) * 1_000_000)
         });
-        let bucket = self.bucket_key().filter(|_| has_whole_periods);
+        let bucket = self.context.bucket_key().filter(|_| has_whole_periods);
         let conditions = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
         let groups = self.registry.keys.iter().filter(|key| Some(*key) != bucket.as_ref());
         groups.chain(conditions).all(|it| fits(it, address.is_some_and(|ip| is_service_address(it, ip))))
@@ -114,6 +123,6 @@ impl Planner<'_> {
         let values = self.registry.inputs.iter().map(value).collect();
         let mut filter = Sql::all([&[Sql::Rendered(value_within(time, range))], filter].concat());
         filter.replace(&LABELS, &Sql::Computed(STREAM_LABELS));
-        Part { table: self.table, registry: Registry::default(), values, filter }
+        Part { table: self.context.table, registry: Registry::default(), values, filter }
     }
 }

@@ -7,8 +7,7 @@ use metaflow_schema::{
 };
 
 use crate::{
-    Error, Position,
-    error::{clip, nearest},
+    error::{Error, Position, clip, nearest},
     render::{Registry, Sql, json_text, possible_kinds},
 };
 

@@ -3,32 +3,49 @@
 use metaflow_schema::{catalog::TagValue, enums::ResponseStatus};
 
 use super::{
-    Planner,
-    attribute::{self, Attribute},
-    bucket,
-    compute::TimeUnit,
-    metric::{self, per_second, plain},
+    aggregate::Aggregates,
+    attribute,
+    compute::{self, TimeUnit, Values as _},
+    context::Context,
+    keys,
+    metric::{self, per_second},
+    needs::Needs,
+    rate,
     tag::{self, Sides},
 };
 use crate::{
-    ColumnKind, Error, Position, ROWS_DEFAULT,
-    error::clip,
-    render::{Sql, select::Output},
-    selection::{Arithmetic, Expr, ExprKind, Literal, Name, Scalar},
+    column::ColumnKind,
+    error::{Error, Position},
+    functions::Signature,
+    render::{Aggregate, Registry, Sql, select::Output},
+    request::ROWS_DEFAULT,
+    selection::{
+        Arithmetic, Expr, ExprKind, Literal, Name, Scalar,
+        call::{Aggregation, Call, Callee},
+    },
 };
 
 /// The columns of `requests` that come from another row.
 pub(super) const OTHER_DURATION: &str = "other_duration";
 pub(super) const OTHER_STATUS: &str = "other_status";
 
-impl Planner<'_> {
+/// Compiles the expressions of a selection, and collects what they use.
+pub(super) struct Columns<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) registry: Registry,
+    pub(super) needs: Needs,
+    /// The result columns planned so far.
+    pub(super) outputs: Vec<Output>,
+}
+
+impl Columns<'_> {
     pub(super) fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
         let output = self.uncharged_value(expr)?;
         // These expand to many nodes, and aliases can repeat them.
         if matches!(expr.kind, ExprKind::Field(_) | ExprKind::EnumName(_) | ExprKind::NodeType(_))
             || expr.is_aggregate()
         {
-            self.budget.charge(&output.sql, expr.position)?;
+            self.context.budget.charge(&output.sql, expr.position)?;
         }
         Ok(output)
     }
@@ -36,7 +53,7 @@ impl Planner<'_> {
     fn uncharged_value(&mut self, expr: &Expr) -> Result<Output, Error> {
         let at = expr.position;
         match &expr.kind {
-            ExprKind::Call(_) if expr.step().is_some() && expr.step() == self.selection.step => {
+            ExprKind::Call(_) if expr.step().is_some() && expr.step() == self.context.selection.step => {
                 self.bucket(at)
             }
             _ if self.is_computed_key(expr) => self.row_key(expr),
@@ -45,7 +62,7 @@ impl Planner<'_> {
             ExprKind::Field(name) => self.field(name, at),
             ExprKind::Column(index) => {
                 let output = self.outputs.get(*index).ok_or_else(|| unknown_column(*index, at))?;
-                self.budget.charge(&output.sql, at)?;
+                self.context.budget.charge(&output.sql, at)?;
                 Ok(output.clone())
             }
             ExprKind::Bucket => self.bucket(at),
@@ -53,10 +70,11 @@ impl Planner<'_> {
                 let nanos = Sql::Call("toUnixTimestamp64Nano", vec![Sql::Column("time")]);
                 Ok(Output::tag(self.registry.key(nanos)))
             }
+            ExprKind::Side => Ok(Output::tag(self.registry.key(Sql::Side))),
             ExprKind::Seconds => Ok(Output::metric(self.seconds(), "s")),
             ExprKind::EnumName(tag) => self.enum_name(tag),
             ExprKind::NodeType(tag) => self.node_type(tag),
-            ExprKind::IconId(tag) => self.tag_argument(tag).map(|_| Output::tag(Sql::Integer(0))),
+            ExprKind::IconId(tag) => self.context.tag_argument(tag).map(|_| Output::tag(Sql::Integer(0))),
             ExprKind::Negate(value) => Ok(self.number(value)?.negated()),
             ExprKind::Arithmetic(left, operator, right) => {
                 Ok(self.number(left)?.arithmetic(*operator, self.number(right)?))
@@ -67,7 +85,14 @@ impl Planner<'_> {
                 Ok(Output::metric(value.sql.divided_by(self.seconds()), &per_second(&value.unit)))
             }
             ExprKind::Percentage(part, whole) => Ok(self.number(part)?.percentage(self.number(whole)?)),
-            ExprKind::Aggregate(function, filter) => self.aggregate(function, filter.as_deref(), at),
+            ExprKind::Aggregate(function, filter) => {
+                let mut aggregates = Aggregates {
+                    context: self.context,
+                    registry: &mut self.registry,
+                    needs: &mut self.needs,
+                };
+                aggregates.plan(function, filter.as_deref(), at)
+            }
         }
     }
 
@@ -76,32 +101,37 @@ impl Planner<'_> {
     }
 
     fn bucket(&mut self, at: Position) -> Result<Output, Error> {
-        let bucket = self.bucket_key().ok_or_else(|| Error::at(at, "a time bucket requires a step"))?;
+        let bucket =
+            self.context.bucket_key().ok_or_else(|| Error::at(at, "a time bucket requires a step"))?;
         Ok(Output::time(self.registry.key(bucket)))
     }
 
     fn field(&mut self, name: &str, at: Position) -> Result<Output, Error> {
-        if let Some(sides) = tag::find(self.family, name, at)? {
-            return Ok(self.tag(sides));
+        if let Some(sides) = tag::find(self.context.family, name, at)? {
+            return Ok(keys::tag(&mut self.registry, sides));
         }
-        if let Some(attribute) = attribute::find(self.family, name, at)? {
-            return Ok(self.attribute(&attribute));
+        if let Some(attribute) = attribute::find(self.context.family, name, at)? {
+            return Ok(keys::attribute(&mut self.registry, &attribute));
         }
-        if self.family.is_requests && [OTHER_DURATION, OTHER_STATUS].contains(&name) {
+        if self.context.family.is_requests && [OTHER_DURATION, OTHER_STATUS].contains(&name) {
             return self.other_side(name, at);
         }
-        let metric = self.family.metric(name).ok_or_else(|| tag::unknown(self.family, name, at))?;
-        if self.grouped {
+        let metric =
+            self.context.family.metric(name).ok_or_else(|| tag::unknown(self.context.family, name, at))?;
+        if self.context.grouped {
             return Err(Error::at(at, format!("metric {} requires an aggregate function", metric.name))
                 .hint(format!("e.g. Sum({0}), Max({0})", metric.name)));
         }
-        let value = metric::row_value(metric, self.family);
+        let value = metric::row_value(metric, self.context.family);
         Ok(Output::metric(self.registry.key(value), metric.unit))
     }
 
     /// What the side that does not count has observed of a listed request.
     fn other_side(&mut self, name: &str, at: Position) -> Result<Output, Error> {
-        if self.grouped || self.selection.distinct || self.selection.limit > ROWS_DEFAULT {
+        if self.context.grouped
+            || self.context.selection.distinct
+            || self.context.selection.limit > ROWS_DEFAULT
+        {
             let message = format!("{name} can only be selected in a list of up to {ROWS_DEFAULT} requests");
             return Err(Error::at(at, message).hint("l7_flow_log has the rows of all sides"));
         }
@@ -116,46 +146,19 @@ impl Planner<'_> {
         Ok(Output { looked_up: true, ..output })
     }
 
-    fn tag(&mut self, sides: Sides) -> Output {
-        let tag = sides.displayed();
-        let keys: Vec<Sql> = tag::parts(&tag.value).into_iter().map(|part| self.registry.key(part)).collect();
-        let looked_up = tag::is_looked_up(&tag.value);
-        let kind = if tag.name == "time" { ColumnKind::Time } else { ColumnKind::Tag };
-        let sql = tag::displayed_from_keys(&tag.value, &keys, &mut self.registry);
-        Output { kind, looked_up, tag: Some(&tag.value), ..Output::tag(sql) }
-    }
-
-    pub(super) fn attribute(&mut self, attribute: &Attribute) -> Output {
-        let attribute = match attribute {
-            Attribute::OfRow(value) => {
-                let sql = self.registry.key(value.clone());
-                return Output { is_attribute: true, ..Output::tag(sql) };
-            }
-            Attribute::OfResource(attribute) => attribute,
-        };
-        let owner = attribute.displayed_owner();
-        let kind = match owner.kind() {
-            number @ Sql::Integer(_) => number,
-            of_row => self.registry.key(of_row),
-        };
-        let id = self.registry.key(owner.id());
-        let sql = self.registry.lookup(kind, id, Some(attribute.name.clone()));
-        Output { looked_up: true, is_attribute: true, ..Output::tag(sql) }
-    }
-
     fn enum_name(&mut self, argument: &Expr) -> Result<Output, Error> {
         let name = argument.as_field().ok_or_else(|| Error::at(argument.position, "expected a tag name"))?;
-        let tag = self.tag_argument(&name)?.displayed();
+        let tag = self.context.tag_argument(&name)?.displayed();
         let text = format!("{}_str{}", tag.base.strip_suffix("_str").unwrap_or(&tag.base), tag.side);
-        match tag::find(self.family, &text, name.position)? {
-            Some(sides) => Ok(self.tag(sides)),
+        match tag::find(self.context.family, &text, name.position)? {
+            Some(sides) => Ok(keys::tag(&mut self.registry, sides)),
             // All other tags already display as names.
-            None => Ok(self.tag(Sides::One(tag))),
+            None => Ok(keys::tag(&mut self.registry, Sides::One(tag))),
         }
     }
 
     fn node_type(&mut self, argument: &Name) -> Result<Output, Error> {
-        let tag = self.tag_argument(argument)?.displayed();
+        let tag = self.context.tag_argument(argument)?.displayed();
         let Some((part, shown)) = tag::node_type(&tag.value) else {
             return Ok(Output::tag(Sql::text(tag.base.as_str())));
         };
@@ -163,64 +166,77 @@ impl Planner<'_> {
         Ok(Output::tag(shown(key)))
     }
 
-    /// Resolves an argument as a tag.
-    pub(super) fn tag_argument(&self, Name { text, position }: &Name) -> Result<Sides, Error> {
-        match tag::find(self.family, text, *position)? {
-            Some(sides) => Ok(sides),
-            None if self.family.metric(text).is_some() => {
-                Err(Error::at(*position, format!("{} is a metric, not a tag", clip(text))))
-            }
-            None if attribute::find(self.family, text, *position)?.is_some() => {
-                let message = format!("{} is an attribute and cannot be used here", clip(text));
-                Err(Error::at(*position, message).hint("attributes can be selected, grouped by or compared"))
-            }
-            None => Err(tag::unknown(self.family, text, *position)),
-        }
+    fn seconds(&mut self) -> Sql {
+        rate::seconds(self.context, &mut self.registry, &mut self.needs)
     }
 
-    /// The start of a row's bucket.
-    pub(super) fn bucket_key(&self) -> Option<Sql> {
-        if let Some(days) = bucket::local_days(self.bucket_micros?, self.clock) {
-            return Some(bucket::start_of_days(Sql::Column("time"), days, self.clock));
-        }
-        let micros = i128::from(self.bucket_micros?);
-        let start = |moment: Sql, width: i128| {
-            Sql::Infix("*", vec![Sql::Call("intDiv", vec![moment, Sql::Integer(width)]), Sql::Integer(width)])
+    /// Whether `expr` is a group key that must be computed before grouping.
+    fn is_computed_key(&self, expr: &Expr) -> bool {
+        let is_computed = match &expr.kind {
+            ExprKind::Field(name) => self.context.family.metric(name).is_some(),
+            ExprKind::Call(_) | ExprKind::Arithmetic(..) | ExprKind::Negate(_) | ExprKind::Scalar(..) => true,
+            _ => false,
         };
-        if micros % 1_000_000 == 0 {
-            return Some(start(Sql::Call("toUnixTimestamp", vec![Sql::Column("time")]), micros / 1_000_000));
-        }
-        let precise = Sql::Call("toDateTime64", vec![Sql::Column("time"), Sql::Integer(6), Sql::text("UTC")]);
-        let bucket = start(Sql::Call("toUnixTimestamp64Micro", vec![precise]), micros);
-        Some(Sql::Infix("/", vec![bucket, Sql::Integer(1_000_000)]))
+        let needs_groups =
+            |part: &Expr| matches!(part.kind, ExprKind::Bucket | ExprKind::Seconds | ExprKind::Column(_));
+        is_computed
+            && self.context.selection.group_by.contains(expr)
+            && !expr.is_aggregated()
+            && !expr.contains(&needs_groups)
     }
 
-    /// The seconds that a group covers: its part of its bucket or of its rows' interval, else the query's
-    /// time range, else the time between its first and last row.
-    pub(super) fn seconds(&mut self) -> Sql {
-        self.needs.has_duration = true;
-        if let Some(micros) = self.bucket_micros {
-            return match micros % 1_000_000 {
-                0 => self.seconds_of_bucket((micros / 1_000_000).cast_signed()),
-                _ => Sql::Float(micros as f64 / 1e6),
-            };
+    /// Computes `expr` for each row, and makes it a key.
+    fn row_key(&mut self, expr: &Expr) -> Result<Output, Error> {
+        let output = self.context.scope().compute(expr)?;
+        let kind = match output.kind {
+            ColumnKind::Metric if self.context.grouped => ColumnKind::Tag,
+            kind => kind,
+        };
+        let sql = match output.sql {
+            // ClickHouse would take the number for a column position.
+            Sql::Integer(_) => Sql::Call("materialize", vec![output.sql]),
+            sql => sql,
+        };
+        Ok(Output { sql: self.registry.key(sql), kind, ..output })
+    }
+
+    /// Plans a call of a ClickHouse function.
+    fn call(&mut self, expr: &Expr, call: &Call) -> Result<Output, Error> {
+        match &call.callee {
+            Callee::Aggregate(aggregation) if expr.is_aggregate() => {
+                let arguments = self.context.scope().arguments(call)?;
+                self.needs.require_for_call(self.context, aggregation, &call.arguments, &arguments);
+                self.aggregate_values(aggregation, arguments, expr.position)
+            }
+            _ => self.row_key(expr),
         }
-        let is_time = |key: &&Expr| key.as_field().is_some_and(|name| name.text == "time");
-        if let Some(time) = self.selection.group_by.iter().find(is_time) {
-            return self.seconds_of_row(time);
-        }
-        self.needs.has_rate = true;
-        if let Some(seconds) = self.seconds_of_range() {
-            return Sql::Integer(i128::from(seconds));
-        }
-        let second = Sql::Call("toUnixTimestamp", vec![Sql::Column("time")]);
-        // Elapsed time does not depend on the condition of an `If` function.
-        let condition = self.registry.condition.take();
-        let last = self.registry.aggregate(plain("max", vec![second.clone()]));
-        let first = self.registry.aggregate(plain("min", vec![second]));
-        self.registry.condition = condition;
-        let end = Sql::Infix("+", vec![last, Sql::Integer(self.unit().into())]);
-        self.seconds_between(first, end)
+    }
+
+    fn aggregate_values(
+        &mut self,
+        aggregation: &Aggregation,
+        arguments: Vec<Output>,
+        at: Position,
+    ) -> Result<Output, Error> {
+        let Aggregation { function, parameters, is_conditional, window: _ } = aggregation;
+        let output = compute::result(*function, &arguments, at)?;
+        let combinators = match function.signature {
+            _ if !is_conditional => "",
+            // Without a row, `min` would contribute 0 when groups with the same name are merged.
+            Signature::Choice => "OrNullIf",
+            _ => "If",
+        };
+        let sql = self.registry.aggregate(Aggregate {
+            function: function.name,
+            combinators,
+            parameters: compute::parameters(parameters, at)?,
+            arguments: arguments.into_iter().map(|argument| argument.sql).collect(),
+        });
+        Ok(match output.kind {
+            // Only the bucket may have this kind, because empty buckets are filled by it.
+            ColumnKind::Time => Output { tag: Some(&TagValue::Time), ..Output::metric(sql, "s") },
+            _ => Output { sql, ..output },
+        })
     }
 }
 

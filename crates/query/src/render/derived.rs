@@ -2,16 +2,42 @@
 //!
 //! Sources are named `t0`, `t1` and so on, and columns `c0`, `c1`. The user's aliases never appear.
 
-use super::{Aggregate, Layer, Registry, Sql, Writer};
-use crate::{
-    relation::Join,
-    selection::call::{Frame, Sort, Subquery},
-};
+use super::{Aggregate, Layer, Registry, Sql, Writer, select::Output};
 
 /// Maximum number of columns in one `SELECT`, which is also the distance between levels of aliases.
 pub(crate) const COLUMNS_MAX: usize = 500;
 /// The parameters of nested lambdas.
 pub(crate) static VARIABLES: [&str; 8] = ["x0", "x1", "x2", "x3", "x4", "x5", "x6", "x7"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Join {
+    Cross,
+    Inner,
+    Left,
+    Right,
+    Full,
+    Semi,
+    Anti,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Frame {
+    /// Whether offsets count rows, rather than differences of the sort key.
+    pub(crate) is_rows: bool,
+    /// Offsets from the current row. `None` means unbounded.
+    pub(crate) start: Option<i64>,
+    pub(crate) end: Option<i64>,
+}
+
+/// A compiled query that is part of a statement.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Subquery {
+    pub(crate) sql: String,
+    /// The `sql` of each is its alias.
+    pub(crate) columns: Vec<Output>,
+    /// The number in the first column's alias.
+    pub(crate) first_alias: usize,
+}
 
 /// A `SELECT` over subqueries.
 pub(crate) struct Select<'a> {
@@ -39,12 +65,6 @@ pub(crate) struct SortKey {
     pub(crate) nulls_first: bool,
     /// `FROM`, `TO` and `STEP`.
     pub(crate) fill: Option<[Option<Sql>; 3]>,
-}
-
-impl SortKey {
-    pub(crate) fn new(sort: &Sort, sql: Sql) -> Self {
-        Self { sql, descending: sort.descending, nulls_first: sort.nulls_first, fill: None }
-    }
 }
 
 impl Select<'_> {

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::{Sql, text};
-use crate::{ColumnKind, ResultColumn};
+use crate::column::{ColumnKind, ResultColumn};
 
 /// Wraps a statement, so that its columns have their own names, and timestamps are not numbers.
 pub(crate) fn presented(sql: &str, columns: &[ResultColumn], first_alias: usize, zone: &str) -> String {

@@ -3,12 +3,13 @@
 //! This is not a join of the table with itself: the list is computed first, and only its requests are looked
 //! up.
 
+use metaflow_counting::{
+    rules::{Side, side},
+    sql::table_name,
+};
 use metaflow_schema::tables::{L7_FLOW_LOG, SERVER_AND_PERIOD};
 
-use super::{
-    Layer, Sql, Writer,
-    counting::{Side, name, side},
-};
+use super::{Layer, Sql, Writer};
 
 /// Identifies a request on all sides. Without sequence numbers, as over UDP, its port does.
 const REQUEST: &str = "cityHash64(server_key, if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq), request_id, \
@@ -52,23 +53,23 @@ impl OtherSide {
             values[at] = format!("transform({}, others.1, others.{array}, {})", cell(self.wanted), cell(at));
         }
         let (second, key) = (cell(self.second), format!("{REQUEST} + {}", side()));
-        // The listed requests may be days apart. With these, an index skips the rows between them. Spans
-        // have no key, and are in most blocks.
-        let periods = format!(
-            "SELECT {SERVER_AND_PERIOD} FROM (SELECT {} AS server_key, toDateTime({second} + \
-             arrayJoin(range(-{EARLIER_SECONDS}, {LATER_SECONDS} + 1, 60)), 'UTC') AS time {EACH}) \
-             WHERE server_key != 0",
+        // ClickHouse analyzes the list again for each subquery that names it, so one has all that is sought.
+        // The listed requests may be days apart. With their periods, an index skips the rows between them.
+        // Spans have no key, and are in most blocks.
+        let sought = format!(
+            "SELECT (min(time), max(time), groupUniqArrayIf({SERVER_AND_PERIOD}, server_key != 0), \
+             groupUniqArray(request)) FROM (SELECT {} AS server_key, {} AS request, \
+             toDateTime(greatest({second} + arrayJoin(range(-{EARLIER_SECONDS}, {LATER_SECONDS} + 1, 60)), \
+             0), 'UTC') AS time {EACH})",
             cell(self.server),
+            cell(self.wanted),
         );
         format!(
-            ", (SELECT (groupArray({key}), groupArray(response_duration), \
-             groupArray(toInt16(response_status))) FROM {} \
-             WHERE time >= (SELECT toDateTime(greatest(min({second}), {EARLIER_SECONDS}) - \
-             {EARLIER_SECONDS}) {EACH}) AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) \
-             {EACH}) AND {SERVER_AND_PERIOD} IN ({periods}) AND duplicate = 0 \
-             AND {key} IN (SELECT {} {EACH})) AS others",
-            name(&L7_FLOW_LOG),
-            cell(self.wanted),
+            ", ({sought}) AS sought, (SELECT (groupArray({key}), groupArray(response_duration), \
+             groupArray(toInt16(response_status))) FROM {} WHERE time >= sought.1 AND time <= sought.2 \
+             AND {SERVER_AND_PERIOD} IN arrayDistinct(sought.3) AND duplicate = 0 \
+             AND {key} IN arrayDistinct(sought.4)) AS others",
+            table_name(&L7_FLOW_LOG),
         )
     }
 }

@@ -5,7 +5,7 @@
 //! mapped back to a position in the user's text.
 
 use super::{Layer, Registry, Sql, Writer};
-use crate::{Error, Position};
+use crate::error::{Error, Position};
 
 /// The distinct regular expressions of a statement, each with the position of its first use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

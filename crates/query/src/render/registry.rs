@@ -1,8 +1,9 @@
 //! What the expressions of one statement share.
 
+use metaflow_counting::rules::peers;
 use metaflow_schema::epochs::UsedSince;
 
-use super::{Lookup, Sql, counting, other_side, parts, peers};
+use super::{Lookup, Sql, counting, other_side, parts};
 
 /// An aggregate function over rows.
 #[derive(Debug, Clone, PartialEq)]
@@ -45,7 +46,7 @@ pub(crate) struct Registry {
     /// Set if a listing shows the other side of its requests.
     pub(crate) other_side: Option<other_side::OtherSide>,
     /// Set if a listing shows the clients of server spans.
-    pub(crate) callers: Option<counting::callers::ListedCallers>,
+    pub(crate) callers: Option<counting::ListedCallers>,
     /// A row filter applied to aggregates registered from now on. `None` means all rows.
     pub(crate) condition: Option<Sql>,
     /// Narrows `condition` to the rows that satisfy this one, in the groups that have any. An aggregate's

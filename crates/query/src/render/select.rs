@@ -3,7 +3,10 @@
 use metaflow_schema::{Table, catalog::TagValue};
 
 use super::{Layer, Registry, Sql, Writer, derived};
-use crate::{ColumnKind, relation::UNLIMITED};
+use crate::column::ColumnKind;
+
+/// The limit of a query that has none.
+pub(crate) const UNLIMITED: u64 = u64::MAX;
 
 /// Up to this many copies of an aggregate cost less than a subquery.
 const COPIES_MAX: usize = 2;

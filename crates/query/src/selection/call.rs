@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::{Expr, ExprKind, Literal, Predicate, Step};
+pub(crate) use crate::render::derived::{Frame, Subquery};
 use crate::{
-    Position,
+    error::Position,
     functions::{AGGREGATES, Function, SCALARS},
-    render::select::Output,
 };
 
 /// An operation that only this crate can construct, which keeps its names within the allowlist.
@@ -70,25 +70,6 @@ pub(crate) struct Sort {
     pub(crate) nulls_first: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Frame {
-    /// Whether offsets count rows, rather than differences of the sort key.
-    pub(crate) is_rows: bool,
-    /// Offsets from the current row. `None` means unbounded.
-    pub(crate) start: Option<i64>,
-    pub(crate) end: Option<i64>,
-}
-
-/// A compiled query that is part of a statement.
-#[derive(Debug, PartialEq)]
-pub(crate) struct Subquery {
-    pub(crate) sql: String,
-    /// The `sql` of each is its alias.
-    pub(crate) columns: Vec<Output>,
-    /// The number in the first column's alias.
-    pub(crate) first_alias: usize,
-}
-
 impl Callee {
     pub(crate) fn with(self, arguments: Vec<Expr>, position: Position) -> Expr {
         Expr { kind: ExprKind::Call(Box::new(Call { callee: self, arguments })), position }
@@ -147,6 +128,17 @@ macro_rules! traversal {
 
 traversal!(children, operands, iter);
 traversal!(children_mut, operands_mut, iter_mut, mut);
+
+impl Predicate {
+    /// For a predicate from SQL that the user did not write, so that errors do not point into that.
+    pub(crate) fn forget_positions(&mut self) {
+        let mut open = self.operands_mut();
+        while let Some(expr) = open.pop() {
+            expr.position = Position::NONE;
+            open.extend(expr.children_mut());
+        }
+    }
+}
 
 impl From<Predicate> for Expr {
     /// 1 if the predicate holds, otherwise 0.

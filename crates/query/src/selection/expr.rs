@@ -1,7 +1,7 @@
 //! The values that a selection can return, group by, sort by or compare.
 
 use super::{Call, Predicate};
-use crate::Position;
+use crate::error::Position;
 
 /// A value, and where it appears in the query text. Compilation is recursive, so a front end that builds
 /// expressions from untrusted input must limit their depth.
@@ -23,6 +23,8 @@ pub enum ExprKind {
     Bucket,
     /// The row's time in Unix nanoseconds, in a table with sub-second times.
     Nanos,
+    /// The number of the side that observed a row of request or network metrics.
+    Side,
     /// The seconds that a group covers.
     Seconds,
     /// The name of an enum tag's value, instead of its number.

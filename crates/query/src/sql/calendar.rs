@@ -4,7 +4,7 @@ use jiff::{RoundMode, Timestamp, Unit, ZonedDateTimeRound};
 use sqlparser::ast::{BinaryOperator, DateTimeField};
 
 use super::constant::Constant;
-use crate::{Request, clock::Clock};
+use crate::{clock::Clock, request::Request};
 
 /// About 30 years.
 const SHIFT_SECONDS_END: i128 = 1_000_000_000;

@@ -4,7 +4,11 @@
 use sqlparser::ast::{BinaryOperator, Value, ValueWithSpan};
 
 use super::calendar::Interval;
-use crate::{Error, Position, clock::Clock, selection::Literal};
+use crate::{
+    clock::Clock,
+    error::{Error, Position},
+    selection::Literal,
+};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Constant {

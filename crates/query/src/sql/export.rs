@@ -17,11 +17,15 @@ use super::{
     system::{self, DEFAULT_DATABASE},
 };
 use crate::{
-    ColumnKind, Compiled, Error, ROWS_MAX, Request, Statement, StoreView, Value,
     clock::Clock,
+    column::{ColumnKind, Value},
+    error::Error,
     plan::{query::Composer, range},
     render::{SQL_BYTES_MAX, derived::set_operation, export::presented},
+    request::{ROWS_MAX, Request},
     selection::{Column, call::Callee},
+    statement::{Compiled, Statement},
+    view::StoreView,
 };
 pub use format::Format;
 

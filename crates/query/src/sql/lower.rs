@@ -26,10 +26,11 @@ use sqlparser::{
 
 use super::syntax::{body_start, query_start, too_deep, unsupported};
 use crate::{
-    Error, Position, ROWS_DEFAULT, ROWS_MAX, Request,
     clock::Clock,
+    error::{Error, Position},
     plan::query::Composer,
     relation::{Derived, Query, UNLIMITED},
+    request::{ROWS_DEFAULT, ROWS_MAX, Request},
     selection::{Column, Expr, Predicate, call::Callee},
 };
 use names::{Definitions, Input, Item};
@@ -53,7 +54,7 @@ pub(super) struct Context<'a> {
     /// `None` if only a condition is lowered, which cannot have subqueries.
     composer: Option<&'a Composer<'a>>,
     series_limits: &'a [(Location, u64)],
-    /// Whether the statement is an [`Export`](crate::Export).
+    /// Whether the statement is an [`Export`](crate::sql::export::Export).
     is_export: bool,
     nodes: Cell<usize>,
     selects: Cell<usize>,

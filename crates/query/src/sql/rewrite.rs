@@ -18,7 +18,7 @@ use sqlparser::{
 };
 
 use super::syntax::{too_deep, unsupported};
-use crate::{Error, ROWS_MAX};
+use crate::{error::Error, request::ROWS_MAX};
 
 /// Some are not supported, but must not be mistaken for an alias: `FROM a ANY JOIN b`.
 const KEYWORDS: &str = "ALL AND ANTI ANY ARRAY AS ASC ASOF BETWEEN BY CASE CAST CROSS CUBE CURRENT DAY DAYS \

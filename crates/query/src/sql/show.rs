@@ -13,14 +13,17 @@ use super::{
     syntax::error_at,
 };
 use crate::{
-    Compiled, Error, Request, ResultColumn, Value,
     clock::Clock,
+    column::{ResultColumn, Value},
+    error::Error,
     functions::{AGGREGATES, Function, SCALARS, WINDOWS},
     plan::{
         listing::{self, Page, TagValues, bases},
         range, star_metrics,
     },
+    request::Request,
     selection::Name,
+    statement::Compiled,
 };
 
 /// The operators supported on strings.

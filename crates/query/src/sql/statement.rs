@@ -13,7 +13,12 @@ use super::{
     syntax::too_deep,
     tokens::{self, Language},
 };
-use crate::{Error, Position, QUERY_BYTES_MAX, ROWS_DEFAULT, ROWS_MAX, error::clip, selection::Name};
+use crate::{
+    error::{Error, Position, clip},
+    request::{ROWS_DEFAULT, ROWS_MAX},
+    selection::Name,
+    sql::QUERY_BYTES_MAX,
+};
 
 /// Maximum nesting of parentheses, calls and operators; a subquery in `FROM` counts twice. In debug builds
 /// the parser needs up to 90 KiB of stack per level, and a thread has 2 MiB.

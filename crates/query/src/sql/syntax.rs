@@ -6,7 +6,10 @@ use sqlparser::{
     tokenizer::Location,
 };
 
-use crate::{Error, Position, selection::Name};
+use crate::{
+    error::{Error, Position},
+    selection::Name,
+};
 
 /// Fallback position for nodes without a span.
 const QUERY_START: Location = Location { line: 1, column: 1 };

@@ -9,9 +9,10 @@ use metaflow_schema::tables::telemetry::INSERT_ID;
 use serde_json::{Value, json};
 
 use crate::{
-    Position, Request,
+    error::Position,
     plan::star_metrics,
     relation::{Derived, Query},
+    request::Request,
     selection::{Column, Expr, Literal, call::Callee},
 };
 

@@ -9,7 +9,7 @@ use sqlparser::{
     tokenizer::{Location, Token, TokenWithSpan, Tokenizer, Word},
 };
 
-use crate::Error;
+use crate::error::Error;
 
 /// Implements methods of [`Dialect`] that enable a feature.
 macro_rules! enable {

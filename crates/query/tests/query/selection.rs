@@ -152,7 +152,7 @@ fn a_range_that_starts_before_the_retention_has_a_note() {
         ("logs", "time > now() - 30 * 86400", Some("retention.logs")),
         ("`application.1s`", "time > now() - 2 * 86400", Some("1 day are missing")),
         // The job has not run, so this reads raw minutes.
-        ("application", "time > now() - 725 * 3600", Some("retention.minute_metrics")),
+        ("application", "time > now() - 725 * 3600", Some("retention.raw_minute_metrics")),
         // Hourly rows take over.
         ("application", "time > now() - 90 * 86400", None),
         ("application", "time > now() - 400 * 86400", Some("retention.hour_metrics")),

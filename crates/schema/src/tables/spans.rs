@@ -211,6 +211,8 @@ const METRICS: Table = Table {
 pub static SPAN_METRICS_1S: Table = METRICS;
 pub static SPAN_METRICS_1M: Table = Table {
     order_by: METRICS.order_by,
+    // It has no rollup.
+    ttl_days: Some(30),
     ..super::per_minute(
         METRICS,
         26,

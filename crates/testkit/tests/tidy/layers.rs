@@ -1,5 +1,7 @@
 //! Checks that sibling modules import each other in one direction. Test code is exempt.
 
+use std::collections::BTreeMap;
+
 use super::{Source, check, files};
 
 /// Directories and their modules, lowest first. A module may import only those that precede it.
@@ -74,6 +76,69 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("actors/src/metadata", &["ids", "address_matcher", "records", "dictionary", "resources", "overrides"]),
+    (
+        "actors/src/store",
+        &[
+            "error",
+            "client",
+            "topology",
+            "migrate",
+            "remote",
+            "gaps",
+            "canceled",
+            "damage",
+            "privileges",
+            "removals",
+            "checkpoints",
+            "probes",
+            "health",
+            "regions",
+            "pushes",
+            "fence",
+            "mirror",
+            "lookup",
+            "ranges",
+            "retention",
+            "resources",
+            "space",
+            "members",
+            "rollup",
+            "access",
+            "repair",
+            "deletion",
+            "deletion_journal",
+            "erasure",
+            "backup",
+        ],
+    ),
+    ("crates/counting/src", &["sql", "store", "rules", "choice", "sums", "view", "job"]),
+    (
+        "crates/query/src",
+        &[
+            "error",
+            "functions",
+            "re2",
+            "look",
+            "request",
+            "column",
+            "rollup",
+            "view",
+            "render",
+            "selection",
+            "relation",
+            "clock",
+            "statement",
+            "plan",
+            "language",
+            "sql",
+            "deletion",
+            "names",
+            "patterns",
+            "summaries",
+            "tail",
+            "filter",
+        ],
+    ),
 ];
 
 /// The module path of a file or directory below `src`.
@@ -123,7 +188,16 @@ fn imports<'a>(module: &[&'a str], code: &'a str) -> Vec<Vec<&'a str>> {
     paths
 }
 
-fn violations(directory: &str, order: &[&str], source: &Source) -> Vec<String> {
+/// The module that each name is from which their parent re-exports.
+fn reexports(root: &str) -> BTreeMap<&str, &str> {
+    let mut paths = Vec::new();
+    for mut tree in root.split("\npub use ").skip(1) {
+        read_tree(&mut tree, vec![], &mut paths);
+    }
+    paths.iter().filter_map(|path| Some((*path.last()?, *path.first()?))).collect()
+}
+
+fn violations(directory: &str, order: &[&str], root: &str, source: &Source) -> Vec<String> {
     let (parent, module) = (module_path(directory), module_path(&source.path));
     let own = module[parent.len()];
     let Some(rank) = order.iter().position(|name| *name == own) else {
@@ -131,9 +205,11 @@ fn violations(directory: &str, order: &[&str], source: &Source) -> Vec<String> {
         return Vec::from_iter((!is_root).then(|| format!("{}: add {own} to LAYERS", source.path)));
     };
     let code = source.code_without_tests().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
+    let reexports = reexports(root);
     imports(&module, &code)
         .iter()
         .filter_map(|path| path.strip_prefix(parent.as_slice())?.first())
+        .map(|name| reexports.get(name).unwrap_or(name))
         .filter(|sibling| order[rank + 1..].contains(sibling))
         .map(|sibling| format!("{}: {own} imports {sibling}", source.path))
         .collect()
@@ -150,8 +226,12 @@ fn sibling_modules_import_in_one_direction() {
             }
         }
         let prefix = format!("{directory}/");
+        let root = sources
+            .iter()
+            .find(|source| [format!("{prefix}lib.rs"), format!("{directory}.rs")].contains(&source.path));
+        let root = root.map_or("", |source| &source.text);
         for source in sources.iter().filter(|source| source.path.starts_with(&prefix) && !source.is_test()) {
-            found.extend(violations(directory, order, source));
+            found.extend(violations(directory, order, root, source));
         }
     }
     check("move the shared type to the lower module, or let the lower module define a trait", &found);
@@ -161,6 +241,7 @@ fn sibling_modules_import_in_one_direction() {
 fn upward_imports_are_found_in_every_form() {
     let cases = [
         ("use crate::high::A;", 1),
+        ("use crate::{Low, Tall};", 1),
         ("use crate::{low::{self, A as B}, middle::*,\n    high::{C, D}};", 2),
         ("fn f() { super::super::high::g(); }", 1),
         ("#[cfg(test)]\nmod tests;\nuse crate::high;", 1),
@@ -170,6 +251,7 @@ fn upward_imports_are_found_in_every_form() {
     ];
     for (text, expected) in cases {
         let source = Source { path: "a/src/middle/part.rs".to_owned(), text: text.to_owned() };
-        assert_eq!(violations("a/src", &["low", "middle", "high"], &source).len(), expected, "{text}");
+        let root = "mod low;\npub use low::Low;\npub use high::{High, Tall};";
+        assert_eq!(violations("a/src", &["low", "middle", "high"], root, &source).len(), expected, "{text}");
     }
 }

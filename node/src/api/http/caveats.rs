@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use metaflow_actors::store::regions::{MissingShards, Topology};
+use metaflow_api::common;
 use metaflow_api::query::Partial;
 use metaflow_query::rollup::Freshness;
 
@@ -56,6 +57,15 @@ impl Caveats {
     /// A note for each kind of rows that are still on their way.
     pub(super) fn delays(&self) -> impl Iterator<Item = String> {
         self.store_lag.iter().chain(&self.late).cloned()
+    }
+
+    /// These caveats with a result's own notes.
+    pub(super) fn into_api(self, notes: Vec<String>) -> common::Caveats {
+        let all = notes.into_iter().chain(self.delays()).chain(self.warnings.iter().cloned());
+        let mut seen = BTreeSet::new();
+        let notes = all.filter(|note| seen.insert(note.clone())).collect();
+        let Self { partial, counted_until, provisional_since, .. } = self;
+        common::Caveats { notes, partial, counted_until, provisional_since }
     }
 
     /// For a response without notes, which can only be marked as partial while storage is behind.

@@ -30,6 +30,12 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/tempo/api/search", "traces by TraceQL (<code>q</code>), compatible with Tempo"),
     ("/v1/top?seconds=60", "request rates, errors and latencies of the active services"),
     (
+        "/v1/services",
+        "services with their callers; <code>last</code> or <code>from</code> and <code>to</code>, \
+         <code>filter</code>",
+    ),
+    ("/v1/map", "the calls between services; the same, and <code>group</code>"),
+    (
         "/v1/diagnosis",
         "the health of services and the causes of their problems; <code>service</code>, <code>time</code>",
     ),

@@ -3,8 +3,9 @@
 
 use futures::future::join_all;
 use metaflow_actors::store::{
-    Error, Store,
+    Error, Store, health, members, probes,
     regions::{Condition, Role, ServerStatus, Shard},
+    repair::hand_over_names,
 };
 use metaflow_api::losses::LossKind;
 use metaflow_api::stores::{
@@ -36,7 +37,7 @@ pub(crate) fn is_filling(server: &StoreServer) -> bool {
 pub(crate) async fn list(store: &Store) -> Vec<StoreServer> {
     let servers = store.topology().statuses().into_iter().map(|status| async move {
         let is_reachable = !matches!(status.condition, Condition::Unreachable(_));
-        let disk = if is_reachable { store.disk(&status.url).await } else { None };
+        let disk = if is_reachable { probes::disk(store, &status.url).await } else { None };
         let (disk_free_bytes, disk_total_bytes) = disk.unzip();
         let server = StoreServer { disk_free_bytes, disk_total_bytes, ..report(status) };
         if is_full(&server) {
@@ -86,18 +87,18 @@ pub(crate) async fn add(store: &Store, AddStore { target, shard }: AddStore) -> 
     let shard =
         shard.map_or(Ok(own), |name| name.parse::<Shard>()).map_err(|error| refusal(error.to_owned()))?;
     check_url(store, &target)?;
-    let url = store.add_server(&target, &shard).await?;
+    let url = members::add_server(store, &target, &shard).await?;
     Ok(format!("{url} is a member, and is read once it has all rows of its shard"))
 }
 
 pub(crate) async fn replace(store: &Store, ReplaceStore { old, new }: ReplaceStore) -> Result<String, Error> {
     let old = server(store, &old)?;
     check_url(store, &new)?;
-    let new = store.add_server(&new, &old.shard).await?;
+    let new = members::add_server(store, &new, &old.shard).await?;
     if new == old.url {
         return Ok(format!("{new} stays a member: an emptied server is repaired without a command"));
     }
-    store.set_role(&old.url, Role::Leaving).await?;
+    members::set_role(store, &old.url, Role::Leaving).await?;
     Ok(format!("{new} is a member, and {} is removed once its rows are on the other servers", old.url))
 }
 
@@ -134,7 +135,7 @@ pub(crate) async fn drain(
         )));
     }
     let keeps_names = shard.is_first()
-        || store.hand_over_names(shard).await.map_err(|error| {
+        || hand_over_names(store, shard).await.map_err(|error| {
             refusal(format!(
                 "failed to copy the names of shard {shard}, which the rollups need: {error}; try again on a \
                  node of shard {}, when all servers of that one are up",
@@ -143,7 +144,7 @@ pub(crate) async fn drain(
         })?;
     let lost = report_removed_rows(store, fleet, &servers).await?;
     for server in &servers {
-        store.set_role(&server.url, Role::Removed).await?;
+        members::set_role(store, &server.url, Role::Removed).await?;
     }
     let names = if keeps_names { "" } else { "; no complete server of it responded, so names may be lost" };
     Ok(format!("shard {shard} is removed, and its rows are no longer read{lost}{names}"))
@@ -160,7 +161,7 @@ async fn report_removed_rows(
     let (kind, seconds) = if shard.is_first() {
         (LossKind::Store, all)
     } else {
-        match store.stored_seconds(shard).await {
+        match health::stored_seconds(store, shard).await {
             Err(Error::Unfinished(_)) => (LossKind::Shard, all),
             seconds => (
                 LossKind::Shard,
@@ -188,7 +189,7 @@ async fn drain_server(store: &Store, server: ServerStatus, force: bool) -> Resul
             "{url} is the last server of its shard: replace it, or drain the shard"
         )));
     }
-    store.set_role(&url, if force { Role::Removed } else { Role::Leaving }).await?;
+    members::set_role(store, &url, if force { Role::Removed } else { Role::Leaving }).await?;
     Ok(if force {
         format!("{url} is removed")
     } else {
@@ -198,7 +199,7 @@ async fn drain_server(store: &Store, server: ServerStatus, force: bool) -> Resul
 
 async fn set_roles(store: &Store, servers: &[ServerStatus], from: Role, to: Role) -> Result<(), Error> {
     for server in servers.iter().filter(|server| server.role == from) {
-        store.set_role(&server.url, to).await?;
+        members::set_role(store, &server.url, to).await?;
     }
     Ok(())
 }

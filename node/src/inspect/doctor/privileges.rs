@@ -1,6 +1,6 @@
 //! Checks on what the store's users may do.
 
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, privileges};
 
 use super::Check;
 use crate::inspect::with_store_timeout;
@@ -14,7 +14,7 @@ pub(super) async fn checks(store: &Store) -> Vec<Check> {
     }
     let (mut checks, has_peers) = (Vec::new(), store.topology().statuses().len() > 1);
     for server in store.replicas() {
-        if let Ok(Some(failure)) = with_store_timeout(server.dictionary_login_failure()).await {
+        if let Ok(Some(failure)) = with_store_timeout(privileges::dictionary_login_failure(&server)).await {
             checks.push(Check::fail(
                 NAME,
                 format!("queries cannot look up names: {failure}"),
@@ -23,7 +23,7 @@ pub(super) async fn checks(store: &Store) -> Vec<Check> {
             ));
         }
         if has_peers
-            && let Ok(grants) = with_store_timeout(server.missing_grants()).await
+            && let Ok(grants) = with_store_timeout(privileges::missing_grants(&server)).await
             && !grants.is_empty()
         {
             let advice = format!("run on every server: {};", grants.join("; "));

@@ -1,7 +1,10 @@
 //! Reports the clients that reached a quota, and queries that ClickHouse kept running after they were
 //! canceled.
 
-use metaflow_actors::{querier::Querier, store::Store};
+use metaflow_actors::{
+    querier::Querier,
+    store::{Store, canceled},
+};
 
 use super::Check;
 use crate::monitoring::offenses::Offenses;
@@ -22,7 +25,6 @@ pub(super) fn overdue(store: &Store, querier: &Querier<Store>) -> Option<Check> 
     let found = "in the last ten minutes, ClickHouse kept running a query long after it was canceled";
     let advice = "such a query keeps its slot until it ends; the node restarts embedded ClickHouse for that, \
                   and on another server, look for it in system.processes and restart the server";
-    store
-        .had_overdue_query()
+    canceled::had_overdue_query(store)
         .then(|| Check::warn("overdue queries", found.to_owned() + &suspended.concat(), advice))
 }

@@ -30,7 +30,10 @@ pub(super) fn check(progress: Option<Progress>, error: Option<&str>, now_seconds
                 "{minutes} minutes must be checked for rows that arrived late or whose shard was unreachable"
             )
         }
-        _ => return Check::ok(NAME, "all closed minutes are computed"),
+        (None, Some(progress), None) => {
+            let seconds = now_seconds.saturating_sub(progress.minutes_until);
+            return Check::ok(NAME, format!("the rollups end {seconds} s ago"));
+        }
     };
     Check::warn(NAME, found, ADVICE)
 }
@@ -54,6 +57,7 @@ mod tests {
             let Check { health, found, .. } = check(progress, error, 6_000);
             assert!(health == Health::Warn && found.contains(expected), "{found}");
         }
-        assert_eq!(check(at(5_940, (0, 0)), None, 6_000).health, Health::Ok);
+        let Check { health, found, .. } = check(at(5_820, (0, 0)), None, 6_000);
+        assert_eq!((health, found.as_str()), (Health::Ok, "the rollups end 180 s ago"));
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
-use metaflow_actors::store::{Error, Store, regions::Topology};
+use metaflow_actors::store::{Error, Store, damage, probes, regions::Topology};
 use metaflow_api::losses::{Loss, LossKind};
 use metaflow_api::stores::{StoreServer, StoreState};
 use metaflow_engine::supervisor;
@@ -103,8 +103,8 @@ async fn servers(store: &Store) -> Vec<Check> {
     let mut checks = Vec::new();
     for server in &servers {
         if servers.len() > 1 || members::is_filling(server) {
-            let is_cut_off =
-                server.state == StoreState::Unreachable && store.is_reached_by_mirror(&server.url).await;
+            let is_cut_off = server.state == StoreState::Unreachable
+                && probes::is_reached_by_mirror(store, &server.url).await;
             checks.push(judge_server(server, is_cut_off));
         }
     }
@@ -168,7 +168,7 @@ async fn broken_parts(store: &Store) -> Vec<Check> {
         let advice = rules::system_table_advice("detached_parts", &error);
         vec![Check::warn(NAME, format!("failed to check for damaged parts: {error}"), advice)]
     };
-    match with_store_timeout(store.broken_parts()).await {
+    match with_store_timeout(damage::broken_parts(store)).await {
         Ok(tables) if tables.is_empty() => vec![Check::ok(NAME, "no damaged parts were found")],
         Ok(tables) => tables.into_iter().map(|table| Check::fail(NAME, table.loss, table.advice)).collect(),
         Err(error) => unknown(error),

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use metaflow_actors::store::{Error, Store};
+use metaflow_actors::store::{Error, Store, members};
 use metaflow_engine::regions::placeholder;
 use reqwest::Url;
 use rustix::net::sockopt;
@@ -94,12 +94,12 @@ impl Peers {
 
     async fn keep_connections(&self) -> Result<(), Error> {
         let urls = self.refresh().await?;
-        if urls.is_empty() { Ok(()) } else { self.store.keep_connections(&urls).await }
+        if urls.is_empty() { Ok(()) } else { members::keep_connections(&self.store, &urls).await }
     }
 
     /// Returns the URLs of the other members.
     async fn refresh(&self) -> Result<Vec<String>, Error> {
-        let mut urls = self.store.peers().await?;
+        let mut urls = members::peers(&self.store).await?;
         urls.retain(|url| *url != self.own_url);
         urls.sort();
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);

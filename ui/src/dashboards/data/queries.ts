@@ -8,7 +8,7 @@ import type { ResponseOf } from "../../shared/api/types";
 import type { Range, Values } from "../../shared/charts/lines";
 import { expandMacros, type ChartQuery, type Language } from "../../shared/charts/query";
 import { unitOfColumn } from "../../shared/charts/units";
-import { bucketSeconds } from "../../shared/filter/statement";
+import { bucketSeconds } from "../../shared/state/buckets";
 import { parseDuration, startUnit } from "../../shared/state/url";
 import { inQuery, inText, trusted, type Bindings } from "./interpolate";
 import { languageOf, refIdOf, textOf, typeOf, type Panel, type Target } from "./model";

@@ -1,20 +1,20 @@
 <!-- Shows the values that are more common in the selection than in the other rows. -->
 <script lang="ts">
-  import { query } from "../../shared/api/client";
+  import { explore } from "../../shared/api/page";
   import { createResource } from "../../shared/api/resource.svelte";
   import { percent } from "../../shared/format";
   import ResourceView from "../../shared/page/ResourceView.svelte";
-  import type { Box } from "../box";
   import { narrowed } from "../links";
+  import { selectionRequest } from "../request";
   import type { Selection } from "../signals";
-  import { compare, SAMPLE_ROWS } from "./comparison";
 
-  let { selection, box }: { selection: Selection; box: Box } = $props();
+  let { selection }: { selection: Selection } = $props();
 
   const SHOWN_MAX = 50;
+  const SAMPLE_ROWS = 1_000;
 
   // Not live: it reads the whole range, and should not change while being read.
-  const found = createResource((signal) => compare((sql) => query(sql, signal), selection, box), {
+  const found = createResource((signal) => explore("comparison", selectionRequest(selection), signal), {
     live: false,
   });
   const size = (rows: number) =>
@@ -22,13 +22,13 @@
 </script>
 
 <ResourceView of={found}>
-  {#snippet children({ differences, fields, selected, rest, isComparable })}
-    {#if !isComparable}
+  {#snippet children({ differences, fields, selected, rest, is_comparable })}
+    {#if !is_comparable}
       <p class="none">Too few rows to compare.</p>
     {:else if differences.length}
       <p class="legend quiet"><span>Value</span><span>Selected</span><span>Others</span></p>
       <ul aria-label="Differences">
-        {#each differences.slice(0, SHOWN_MAX) as { tag, value, term, selected, rest }, at (at)}
+        {#each differences.slice(0, SHOWN_MAX) as { field: tag, value, term, selected, rest }, at (at)}
           <li>
             <a href={term ? narrowed([term]) : undefined} title="{tag} {value}">
               <span class="value"><small>{tag}</small> <span>{value}</span></span>

@@ -3,19 +3,18 @@
   import { untrack } from "svelte";
   import { SvelteSet } from "svelte/reactivity";
 
-  import { query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import { term } from "../../shared/filter/filter";
   import { amount, pastTime } from "../../shared/format";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { boxConditions, type Box } from "../box";
+  import type { Box } from "../box";
   import FieldPicker from "../FieldPicker.svelte";
   import { excluding, narrowed, toggled } from "../links";
   import type { Overview } from "../overview";
   import { fieldsIn, titleOf, type Selection } from "../signals";
-  import { countedPart, loadFacets, VALUES_MAX } from "./facets";
+  import { countedPart, loadFacets } from "./facets";
 
   /** The chart's data tells how many rows there are to count, so facets load after it. */
   let { selection, overview, box }: { selection: Selection; overview: Overview; box?: Box } = $props();
@@ -30,7 +29,7 @@
   const isExact = $derived(view.get("count") === "all");
   const charted = $derived(JSON.stringify([overview.selection, box]));
   const period = $derived(Math.floor(overview.range.to / REFRESH_SECONDS));
-  const isPartial = $derived(overview.part !== undefined);
+  const isPartial = $derived(Boolean(overview.part_seconds));
   const found = createResource(
     async (abort) => {
       void period;
@@ -40,17 +39,14 @@
       // A box may have only a few of the rows that pass the filter.
       const few = countedPart(box ? { ...chart, share: 1 } : chart, within);
       const part = isExact ? undefined : (few ?? (isPartial ? within : undefined));
-      const boxed = {
-        ...selection,
-        more: [...(selection.more ?? []), ...boxConditions(selection.signal, box)],
-      };
-      return { key, part, facets: await loadFacets((sql) => query(sql, abort), boxed, tags, part) };
+      const { facets } = await loadFacets({ ...selection, box, time: part ?? selection.time }, tags, abort);
+      return { key, part, facets };
     },
     { live: false },
   );
 
   const expanded = new SvelteSet<string>();
-  const shownMax = (tag: string) => (expanded.has(tag) ? VALUES_MAX : SHOWN_MAX);
+  const shownMax = (tag: string) => (expanded.has(tag) ? Infinity : SHOWN_MAX);
   const time = (seconds: number) => pastTime(seconds, preferences.zone);
   const shownAs = (tag: string, value: string) =>
     tag === "status"
@@ -69,7 +65,7 @@
         <a href={view.linkHere({ count: "all" })}>Count all</a>
       </p>
     {/if}
-    {#each facets as { tag, values } (tag)}
+    {#each facets as { field: tag, values, has_more } (tag)}
       {#if values.some(({ value }) => value) || !signal.facets.includes(tag)}
         <section aria-label={titleOf(tag)}>
           <div class="line">
@@ -101,7 +97,7 @@
           {/each}
           {#if values.length > SHOWN_MAX && !expanded.has(tag)}
             <button class="plain more" onclick={() => expanded.add(tag)}>More</button>
-          {:else if values.length > VALUES_MAX}
+          {:else if has_more}
             <a class="more" href={view.linkHere({ view: "groups", group: tag })}>Group to see more</a>
           {/if}
         </section>

@@ -1,63 +1,76 @@
 <!-- Counts, errors and latencies of the rows, grouped by any fields. -->
 <script lang="ts">
-  import { query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
-  import { known, text, type Row } from "../../shared/api/rows";
+  import type { Schema } from "../../shared/api/types";
   import Table from "../../shared/controls/Table.svelte";
   import { term } from "../../shared/filter/filter";
   import Empty from "../../shared/page/Empty.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
+  import { view } from "../../shared/state/view.svelte";
   import FieldList from "../FieldList.svelte";
   import { narrowed } from "../links";
-  import { titleOf, type Signal } from "../signals";
-  import { GROUPS_MAX, measuresOf } from "./groups";
+  import { titleOf, type Selection } from "../signals";
+  import { loadGroups, measuresOf } from "./groups";
 
-  let { signal, tags, sql }: { signal: Signal; tags: string[]; sql: string } = $props();
+  let {
+    selection,
+    tags,
+    sql = $bindable(),
+  }: { selection: Selection; tags: string[]; sql?: string } = $props();
 
-  const found = createResource(async (abort) => ({ tags, sql, ...(await query(sql, abort)) }));
+  const { signal } = $derived(selection);
+  const rank = $derived(view.get("rank"));
+  const key = $derived(JSON.stringify([selection, tags, rank]));
+  const found = createResource(async (abort) => ({
+    tags,
+    key,
+    ...(await loadGroups(selection, tags, rank, abort)),
+  }));
+  $effect(() => {
+    sql = found.data?.sql;
+  });
   const measures = $derived(measuresOf(signal));
-  const valueOf = (row: Row, at: number) => text(row, `field_${at}`);
 </script>
 
 <div class="by">
   <span class="quiet">Group by</span>
   <FieldList {signal} {tags} label="Add a field" parameter="group" />
 </div>
-<ResourceView of={found} isOutdated={found.data?.sql !== sql}>
-  {#snippet children({ tags, rows })}
+<ResourceView of={found} isOutdated={found.data?.key !== key}>
+  {#snippet children({ tags, groups: rows, has_more })}
     {#if rows.length}
       <Table
         label="Groups"
-        rows={rows.slice(0, GROUPS_MAX)}
-        key={(row) => JSON.stringify(tags.map((_, at) => valueOf(row, at)))}
+        {rows}
+        key={(row) => JSON.stringify(row.values)}
         order="-found"
         parameter="rank"
         columns={[
           ...tags.map((tag) => ({ key: `field ${tag}`, name: titleOf(tag) })),
-          ...measures.map(({ key, name }, at) => ({
+          ...measures.map(({ key, field, name }, at) => ({
             key,
             name,
             class: at < 2 ? "number" : "number roomy",
-            by: (row: Row) => known(row, key),
+            by: (row: Schema["RowGroup"]) => row[field] ?? null,
           })),
         ]}
       >
         {#snippet row(row)}
-          {const terms = $derived(tags.map((tag, at) => term(tag, valueOf(row, at))))}
+          {const terms = $derived(tags.map((tag, at) => term(tag, row.values[at]!)))}
           {#each tags as tag, at (tag)}
-            <td class="value" title={valueOf(row, at)}>
-              <a href={narrowed(terms, { view: undefined })}>{valueOf(row, at) || "(none)"}</a>
+            <td class="value" title={row.values[at]}>
+              <a href={narrowed(terms, { view: undefined })}>{row.values[at] || "(none)"}</a>
             </td>
           {/each}
-          {#each measures as { key, format }, at (key)}
-            <td class={["number", { roomy: at >= 2, bad: key === "failed" && row[key] }]}>
-              {format(known(row, key))}
+          {#each measures as { key, field, format }, at (key)}
+            <td class={["number", { roomy: at >= 2, bad: key === "failed" && row.errors }]}>
+              {format(row[field])}
             </td>
           {/each}
         {/snippet}
       </Table>
-      {#if rows.length > GROUPS_MAX}
-        <p class="quiet">Only the first {GROUPS_MAX} groups in this order are listed.</p>
+      {#if has_more}
+        <p class="quiet">Only the first {rows.length} groups in this order are listed.</p>
       {/if}
     {:else}
       <Empty title="No {signal.name} in this time range" />

@@ -1,42 +1,27 @@
-/** The statement that groups rows by any fields. */
+/** Rows grouped by any fields. */
 
+import { explore } from "../../shared/api/page";
 import { duration } from "../../shared/format";
-import { countOf, from, LOGS, sqlOf, type Selection, type Signal } from "../signals";
+import { selectionRequest } from "../request";
+import { LOGS, type Selection, type Signal } from "../signals";
 
-export const GROUPS_MAX = 500;
+const count = (value?: number | null) => (value ?? 0).toLocaleString("en");
 
-export function measuresOf(signal: Signal) {
-  const count = (value: number | null) => (value ?? 0).toLocaleString("en");
-  const counts = [
-    { key: "found", name: "Count", sql: countOf(signal !== LOGS), format: count },
-    { key: "failed", name: "Errors", sql: countOf(signal !== LOGS, signal.errors), format: count },
-  ];
-  if (signal === LOGS) return counts;
-  const took = sqlOf(signal, "duration");
-  const percentiles = [50, 95, 99].map((rank) => ({
-    key: `p${rank}`,
-    name: `p${rank}`,
-    sql: `Percentile(${took}, ${rank / 100})`,
-    format: duration,
-  }));
-  return [
-    ...counts,
-    ...percentiles,
-    { key: "total", name: "Total time", sql: `Sum(${took})`, format: duration },
-  ];
-}
+/** `key` names it in the URL. */
+const MEASURES = [
+  { key: "found", field: "count", name: "Count", format: count },
+  { key: "failed", field: "errors", name: "Errors", format: count },
+  { key: "p50", field: "p50", name: "p50", format: duration },
+  { key: "p95", field: "p95", name: "p95", format: duration },
+  { key: "p99", field: "p99", name: "p99", format: duration },
+  { key: "total", field: "total", name: "Total time", format: duration },
+] as const;
+
+export const measuresOf = (signal: Signal) => MEASURES.slice(0, signal === LOGS ? 2 : undefined);
 
 /** The node sorts, because it returns only the first groups. */
-export function groupsStatement(selection: Selection, tags: string[], order: string): string {
-  const { signal } = selection;
-  const measures = measuresOf(signal);
-  const key = measures.find(({ key }) => key === order.replace("-", ""))?.key ?? "found";
-  const columns = [
-    ...tags.map((tag, at) => `${sqlOf(signal, tag)} AS field_${at}`),
-    ...measures.map(({ key, sql }) => `${sql} AS ${key}`),
-  ];
-  return `SELECT ${columns.join(",\n  ")}
-${from(selection)}
-GROUP BY ${tags.map((_, at) => `field_${at}`).join(", ")}
-ORDER BY ${key} ${order === key ? "ASC" : "DESC"} LIMIT ${GROUPS_MAX + 1}`;
+export function loadGroups(selection: Selection, fields: string[], rank: string, abort: AbortSignal) {
+  const measure = measuresOf(selection.signal).find(({ key }) => key === rank.replace("-", ""));
+  const order = measure ? rank.replace(measure.key, measure.field) : "";
+  return explore("groups", { ...selectionRequest(selection), fields, order }, abort);
 }

@@ -4,10 +4,10 @@
   import { view } from "../../shared/state/view.svelte";
   import { LOGS, type Signal } from "../signals";
 
-  let { signal, sql }: { signal: Signal; sql: string } = $props();
+  let { signal, sql }: { signal: Signal; sql?: string } = $props();
 
   const language = $derived(signal === LOGS ? "LogQL" : "TraceQL");
-  const choice = (name: string, page: string, parameters: Record<string, string>) => ({
+  const choice = (name: string, page: string, parameters: Record<string, string | undefined>) => ({
     name,
     href: view.link(`/${page}`, parameters),
     isChosen: view.page === page,

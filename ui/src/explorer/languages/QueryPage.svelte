@@ -15,29 +15,27 @@
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { traceLink } from "../links";
-  import { readableStatement } from "../list/list";
+  import { translate } from "../list/list";
   import SavedViews from "../SavedViews.svelte";
   import { LOGS, REQUESTS, SPANS } from "../signals";
   import LanguageSwitch from "./LanguageSwitch.svelte";
   import { runLogQL, runTraceQL } from "./run";
-  import { toLogQL, toTraceQL } from "./translate";
 
   const isLogs = view.page === "logql";
-  const { name, example, run, translate } = isLogs
-    ? { name: "LogQL", example: '{service_name="cart"} |= "timeout"', run: runLogQL, translate: toLogQL }
-    : {
-        name: "TraceQL",
-        example: "{ status = error && duration > 1s }",
-        run: runTraceQL,
-        translate: toTraceQL,
-      };
+  const { name, example, run } = isLogs
+    ? { name: "LogQL", example: '{service_name="cart"} |= "timeout"', run: runLogQL }
+    : { name: "TraceQL", example: "{ status = error && duration > 1s }", run: runTraceQL };
   const signal = isLogs ? LOGS : view.get("signal") === "requests" ? REQUESTS : SPANS;
 
-  const translation = $derived(translate(view.filter));
-  const query = $derived(view.get("q") || translation.query);
+  const translation = createResource(
+    (abort) => translate({ signal, time: view.time, filter: view.filter, columns: signal.columns }, abort),
+    { live: false },
+  );
+  const query = $derived(view.get("q") || translation.data?.query || "");
   const found = createResource(
-    (abort) => {
-      const pending = run(query, clock.range(view.time), abort);
+    async (abort) => {
+      // Until it has been translated, there is no query.
+      const pending = query ? run(query, clock.range(view.time), abort) : undefined;
       // Another query's result must not stay under an error.
       untrack(() => (found.data = undefined));
       return pending;
@@ -69,10 +67,7 @@
 </script>
 
 <Heading title={signal.title}>
-  <LanguageSwitch
-    {signal}
-    sql={readableStatement({ signal, time: view.time, filter: view.filter, columns: signal.columns })}
-  />
+  <LanguageSwitch {signal} sql={translation.data?.sql} />
   {#snippet controls()}<SavedViews />{/snippet}
 </Heading>
 <div class="stack">
@@ -82,13 +77,15 @@
       <button class="main" onclick={start}>Run</button>
     </div>
   </Panel>
-  {#if !view.get("q") && translation.omitted.length}
-    <p class="warn" role="status">Not translated to {name}: {translation.omitted.join(" ")}</p>
+  {#if !view.get("q") && translation.data?.omitted.length}
+    <p class="warn" role="status">Not translated to {name}: {translation.data.omitted.join(" ")}</p>
   {:else if view.get("q") && view.selector}
     <p class="quiet">An edited query runs as written, whatever the environment and namespace.</p>
   {/if}
+  {#if translation.failure}<ResourceView of={translation}>{#snippet children()}{/snippet}</ResourceView>{/if}
   <ResourceView of={found}>
-    {#snippet children({ rows, times, series })}
+    {#snippet children(result)}
+      {const { rows, times, series } = $derived(result!)}
       {#if series.length}
         <ChartPanel
           title="{series.length} series"

@@ -1,7 +1,7 @@
 /** Runs TraceQL and LogQL through the APIs of Tempo and Loki. A result is rows or time series. */
 
 import { get } from "../../shared/api/client";
-import { bucketSeconds } from "../../shared/filter/statement";
+import { bucketSeconds } from "../../shared/state/buckets";
 import { decolorized } from "../logs/logs";
 
 export const ROWS_MAX = 200;

@@ -1,6 +1,5 @@
 <!-- The side panel with all fields of a row. -->
 <script lang="ts">
-  import { query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import Copy from "../../shared/controls/Copy.svelte";
   import { isTag, term } from "../../shared/filter/filter";
@@ -10,12 +9,14 @@
   import { preferences } from "../../shared/state/preferences.svelte";
   import { around } from "../../shared/state/url";
   import { hostLink, serviceLink, view } from "../../shared/state/view.svelte";
-  import type { Fields } from "../fields";
   import { excluding, narrowed, toggled, traceLink } from "../links";
   import { LOGS, requestTitle, type Selection } from "../signals";
   import { loadDetails } from "./list";
 
   let { selection, id, columns }: { selection: Selection; id: string; columns: string[] } = $props();
+
+  /** Values by their tag in the filter. */
+  type Fields = Map<string, string>;
 
   /** A log line's neighbors are looked for within this many seconds. */
   const CONTEXT_SECONDS = 300;
@@ -26,7 +27,7 @@
     ["request_length", bytes],
   ]);
 
-  const found = createResource((signal) => loadDetails((sql) => query(sql, signal), selection, id), {
+  const found = createResource((signal) => loadDetails(selection, id, signal), {
     live: false,
   });
 

@@ -1,6 +1,5 @@
 <!-- Downloads the listed rows, from the first page on, with the chosen columns. -->
 <script lang="ts">
-  import { query } from "../../shared/api/client";
   import Dropdown from "../../shared/controls/Dropdown.svelte";
   import { csv, download } from "../../shared/csv";
   import { DOWNLOAD_ROWS_MAX, loadPage, partsOf, type Listing } from "./list";
@@ -13,13 +12,13 @@
     const all = { ...listing, start: undefined };
     status = "Loading …";
     try {
-      const { entries, isFull } = await loadPage(query, all, DOWNLOAD_ROWS_MAX);
+      const { entries, next } = await loadPage(all, undefined, DOWNLOAD_ROWS_MAX);
       const rows = entries.map(({ time, values }) => ({ time: isoTime(time), ...values }));
       const columns = ["time", ...partsOf(all.columns)].map((name) => ({ name }));
       const text = format === "csv" ? csv({ columns, rows: rows.map(Object.values) }) : JSON.stringify(rows);
       download(`${all.signal.name}.${format}`, text, format === "csv" ? "text/csv" : "application/json");
       const count = rows.length.toLocaleString("en");
-      status = isFull
+      status = next
         ? `Only the first ${count} rows were saved. Use SQL for more.`
         : `Saved all ${count} rows.`;
     } catch (error) {

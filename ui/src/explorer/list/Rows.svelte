@@ -1,19 +1,17 @@
 <!-- The explorer's list: a page of rows, a log line's context, or the live tail. -->
 <script lang="ts">
-  import { post, query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import { isTraceId } from "../../shared/filter/filter";
   import Empty from "../../shared/page/Empty.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { clock } from "../../shared/state/clock.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import type { Box } from "../box";
   import { LOGS } from "../signals";
-  import { loadContext, loadPage, type Listing, type Page } from "./list";
+  import { loadPage, type Listing, type Page } from "./list";
   import RowList from "./RowList.svelte";
   import { loadTail, type TailPage } from "./tail";
 
-  let { listing, box, isLive }: { listing: Listing; box?: Box; isLive: boolean } = $props();
+  let { listing, isLive }: { listing: Listing; isLive: boolean } = $props();
 
   const TAIL_INTERVAL_MS = 1_000;
 
@@ -33,7 +31,7 @@
   let tail: { key: string; page: TailPage } | undefined;
   async function follow(own: Listing, key: string, signal: AbortSignal) {
     const previous = tail?.key === key ? tail.page : undefined;
-    const page = await loadTail((request) => post("/v1/tail", request, signal), own, previous);
+    const page = await loadTail(own, previous, signal);
     if (!signal.aborted) tail = { key, page };
     return page;
   }
@@ -42,12 +40,10 @@
   const found = createResource(async (signal) => {
     void polls;
     const [own, key] = [wanted, wantedKey];
-    const run = (sql: string) => query(sql, signal);
     const marks = line ? { line: line === `${moment}-0-0-0` ? "" : line, moment: Number(moment) } : {};
     const order = line ? undefined : own.order;
     if (!isLive) tail = undefined;
-    const load = () => (line ? loadContext(run, own, line) : loadPage(run, own));
-    const page: Page & { newer?: string } = await (isLive ? follow(own, key, signal) : load());
+    const page: Page = await (isLive ? follow(own, key, signal) : loadPage({ ...own, around: line }, signal));
     return { ...page, key, order, marks, columns: own.columns };
   });
   $effect(() => {
@@ -60,7 +56,7 @@
 
 <ResourceView of={found} isOutdated={found.data?.key !== wantedKey}>
   {#snippet children({ entries, next, newer, key, order, marks, columns })}
-    {const { signal } = $derived(listing)}
+    {const { signal, box } = $derived(listing)}
     {#if listing.start || line}
       <p class="paging">
         <a href={view.linkHere({ start: undefined, line: undefined, moment: undefined })}>First page</a>

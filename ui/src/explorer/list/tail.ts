@@ -1,10 +1,8 @@
 /** The live tail of logs and spans, which lists rows in the order in which they were stored. */
 
-import type { Value } from "../../shared/api/rows";
-import type { Schema } from "../../shared/api/types";
-import { filterConditions } from "../../shared/filter/statement";
-import { from } from "../signals";
-import { page, ROWS_MAX, selectList, type Listing, type Page } from "./list";
+import { post } from "../../shared/api/client";
+import type { ResponseOf } from "../../shared/api/types";
+import { entriesOf, listRequest, type Listing, type Page } from "./list";
 
 /** Rows per poll, and in the list. */
 const TAIL_ROWS_MAX = 2_000;
@@ -17,28 +15,25 @@ export interface TailPage extends Page {
   skipped: number;
 }
 
-type Poll = (request: Schema["TailRequest"]) => Promise<Schema["TailResponse"]>;
-
 /** Adds the rows that have been stored since `previous`, or else starts with the latest. */
-export async function loadTail(poll: Poll, listing: Listing, previous?: TailPage): Promise<TailPage> {
-  const { signal, filter, more = [] } = listing;
-  const conditions = [...filterConditions(filter, signal.name), ...more];
-  const anyTime = `FROM ${signal.name}${conditions.length ? ` WHERE ${conditions.join(" AND ")}` : ""}`;
-  const { columns, values, cursor, ...response } = await poll({
-    table: signal.name === "spans" ? "spans" : "logs",
-    sql: previous
-      ? selectList(listing, anyTime, TAIL_ROWS_MAX)
-      : selectList(listing, from({ ...listing, time: FIRST_TIME }), ROWS_MAX),
-    cursor: previous?.cursor,
-    timezone: Intl.DateTimeFormat().resolvedOptions().timeZone,
-  });
-  const rows = values.map((row) => Object.fromEntries(columns.map((name, at) => [name, row[at] as Value])));
-  const added = page(listing, { columns, rows, notes: [] }, TAIL_ROWS_MAX).entries;
+export async function loadTail(
+  listing: Listing,
+  previous?: TailPage,
+  abort?: AbortSignal,
+): Promise<TailPage> {
+  const list = listRequest({ ...listing, time: FIRST_TIME }, previous && TAIL_ROWS_MAX);
+  const response = await post<ResponseOf<"tail">>("/v1/tail", { ...list, cursor: previous?.cursor }, abort);
+  const added = entriesOf(listing, response.rows);
   // A span that is delivered again has the key of its first copy.
   const keys = new Set(added.map(({ key }) => key));
   const earlier = previous?.entries.filter(({ key }) => !keys.has(key)) ?? [];
   const skipped = (previous?.skipped ?? 0) + response.skipped;
   const note = `skipped ${skipped.toLocaleString("en")} rows that arrived too fast; narrow the filter`;
   const entries = [...added, ...earlier].slice(0, TAIL_ROWS_MAX);
-  return { entries, isFull: false, notes: skipped ? [note] : [], cursor, skipped };
+  return {
+    entries,
+    notes: [...response.notes, ...(skipped ? [note] : [])],
+    cursor: response.cursor,
+    skipped,
+  };
 }

@@ -1,14 +1,16 @@
 <!-- Requests as they complete, from the agents' stream. -->
 <script lang="ts">
+  import { termsOf } from "../../shared/api/page";
+  import { createResource } from "../../shared/api/resource.svelte";
   import Empty from "../../shared/page/Empty.svelte";
   import { view } from "../../shared/state/view.svelte";
   import RowList from "../list/RowList.svelte";
   import { REQUESTS } from "../signals";
-  import { liveFilter } from "./live";
   import { tail } from "./tail.svelte";
 
   const live = tail(() => view.filter);
-  const ignored = $derived(liveFilter(view.filter).ignored);
+  const terms = createResource((signal) => termsOf(view.filter, "live", signal), { live: false });
+  const ignored = $derived((terms.data ?? []).filter(({ problem }) => problem).map(({ text }) => text));
 </script>
 
 {#if ignored.length}

@@ -6,7 +6,7 @@ import { ApiError, open } from "../../shared/api/client";
 import { session } from "../../shared/api/session.svelte";
 import type { Schema } from "../../shared/api/types";
 import type { Entry } from "../list/list";
-import { identity, liveFilter, liveRequest, type Call } from "./live";
+import { identity, liveRequest, type Call } from "./live";
 
 const ROWS_MAX = 2_000;
 /** Number of recent requests to remember (a few seconds' worth) for deduplicating observations. */
@@ -28,7 +28,7 @@ export class Tail {
   #count = 0;
 
   /** Handles one line of the stream. */
-  #take(line: string, fits: (call: Call) => boolean) {
+  #take(line: string) {
     const parsed = JSON.parse(line) as Schema["LiveLine"];
     if ("dropped" in parsed) {
       this.note = `${parsed.dropped.requests} requests arrived too fast to display. Narrow the filter.`;
@@ -39,7 +39,7 @@ export class Tail {
     if (!("time" in parsed)) return;
     const call: Call = parsed;
     const key = identity(call);
-    if (!fits(call) || (key && this.#known.has(key))) return;
+    if (key && this.#known.has(key)) return;
     if (key) this.#known.add(key);
     if (this.#known.size > SEEN_MAX) this.#known = new Set([...this.#known].slice(SEEN_MAX / 2));
     this.#new.push(liveRequest(call, `${this.#count++}`));
@@ -53,8 +53,8 @@ export class Tail {
   }
 
   async #read(filter: string, signal: AbortSignal) {
-    const { fits } = liveFilter(filter);
-    const response = await open("/v1/observe", { signal });
+    const search = new URLSearchParams({ filter, lenient: "true" });
+    const response = await open(`/v1/observe?${search}`, { signal });
     this.failure = undefined;
     const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
@@ -67,7 +67,7 @@ export class Tail {
       if (done) return;
       const lines = (rest + value).split("\n");
       rest = lines.pop() ?? "";
-      for (const line of lines) if (line) this.#take(line, fits);
+      for (const line of lines) if (line) this.#take(line);
     }
   }
 

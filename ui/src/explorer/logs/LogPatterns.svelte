@@ -1,6 +1,6 @@
 <!-- Log records grouped by their text, without the parts that vary. -->
 <script lang="ts">
-  import { get } from "../../shared/api/client";
+  import { explore } from "../../shared/api/page";
   import { createResource } from "../../shared/api/resource.svelte";
   import type { Schema } from "../../shared/api/types";
   import Table from "../../shared/controls/Table.svelte";
@@ -11,13 +11,14 @@
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
+  import { selectionRequest } from "../request";
   import type { Selection } from "../signals";
-  import { patternsPath, toneOf, WILDCARD } from "./logs";
+  import { toneOf, WILDCARD } from "./logs";
 
   let { selection }: { selection: Selection } = $props();
 
   // Not live: it reads the text of every record in the range.
-  const found = createResource((signal) => get<Schema["LogPatterns"]>(patternsPath(selection), signal), {
+  const found = createResource((signal) => explore("patterns", selectionRequest(selection), signal), {
     live: false,
   });
   const lines = ({ pattern, service, level }: Schema["LogPattern"]) =>

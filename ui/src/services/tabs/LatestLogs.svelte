@@ -1,9 +1,8 @@
 <!-- The latest log lines that match a filter. -->
 <script lang="ts">
-  import { loadPage, readableStatement } from "../../explorer/list/list";
+  import { loadPage } from "../../explorer/list/list";
   import RowList from "../../explorer/list/RowList.svelte";
   import { LOGS } from "../../explorer/signals";
-  import { query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import Panel from "../../shared/page/Panel.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
@@ -13,13 +12,12 @@
   let { filter }: { filter: string } = $props();
 
   const listing = $derived({ signal: LOGS, time: view.time, filter, columns: LOGS.columns });
-  const sql = $derived(readableStatement(listing));
-  const latest = createResource((signal) => loadPage((it) => query(it, signal), listing, LOG_LINES));
+  const latest = createResource((signal) => loadPage(listing, signal, LOG_LINES));
 </script>
 
-<Panel title="Logs" about="the latest lines" {sql}>
+<Panel title="Logs" about="the latest lines" sql={latest.data?.sql}>
   <ResourceView of={latest}>
-    {#snippet children({ entries })}
+    {#snippet children({ entries, sql })}
       {#if entries.length}
         {#key sql}<RowList signal={LOGS} {entries} columns={LOGS.columns} {filter} />{/key}
       {:else}

@@ -1,97 +1,91 @@
 <!-- Panel with the request rate, errors and latency per caller, endpoint or instance. -->
 <script lang="ts">
-  import { query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
-  import { number, text, known, type Row } from "../../shared/api/rows";
   import type { Column } from "../../shared/controls/table";
   import Table from "../../shared/controls/Table.svelte";
   import { amount, duration, percent } from "../../shared/format";
   import Panel from "../../shared/page/Panel.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
-  import { clock } from "../../shared/state/clock.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { errorShare as errors, loadFigures } from "../service";
-  import { stateOf } from "../services";
+  import { loadDetails, type DetailKind, type Naming } from "../service";
+  import { errorShare, stateOf } from "../services";
 
   interface Props {
     title: string;
     about: string;
-    /** Must have the columns requests, first, failed, server_failed, waiting, p50, p95 and p99. */
-    sql: string;
-    /** Adds the columns that are derived from others. */
-    extend?: (row: Row) => Row;
-    /** The name column. */
-    by: string;
-    /** Secondary column, shown next to the name. */
-    beside?: string;
-    link: (row: Row) => string;
+    service: string;
+    by: DetailKind;
+    naming: (tags: Record<string, string>) => Naming;
+    link: (row: Naming) => string;
     /** Shown when there are no rows. */
     nothing?: string;
   }
-  let { title, about, sql, extend, by, beside, link, nothing = "None in this time range" }: Props = $props();
+  let { title, about, service, by, naming, link, nothing = "None in this time range" }: Props = $props();
 
-  const figures = createResource((signal) =>
-    loadFigures((it) => query(it, signal), sql, view.time, clock.settled(view.time)),
-  );
-  const rows = $derived((figures.data?.rows ?? []).map((row) => ({ ...row, ...extend?.(row) })));
+  const details = createResource((signal) => loadDetails(service, view.time, view.filter, signal, { by }));
+  const rows = $derived((details.data?.rows ?? []).map((row) => ({ ...row, ...naming(row.tags) })));
+  type Row = (typeof rows)[number];
 
   const TONES: Record<string, string> = { failing: "bad", errors: "warn" };
-  const tone = (row: Row) =>
-    TONES[stateOf(errors(row), number(row, "server_failed") / Math.max(number(row, "requests"), 1))];
-  const PERCENTILES = { p50: "number roomy", p95: "number", p99: "number roomy" };
+  const PERCENTILES = [
+    ["p50", "number roomy"],
+    ["p95", "number"],
+    ["p99", "number roomy"],
+  ] as const;
   const pendingColumn: Column<Row> = {
     key: "pending",
     name: "Pending",
     class: "number roomy",
     title: "Requests waiting 10 s or more for a response: the peak, or over more than 6 hours the average",
-    by: (row) => number(row, "waiting"),
+    by: (row) => row.pending,
   };
-  const pending = (row: Row) => number(row, "waiting");
-  const hasPending = $derived(rows.some((row) => pending(row) > 0));
+  const hasPending = $derived(rows.some((row) => row.pending > 0));
   const columns: Column<Row>[] = $derived([
-    { key: "name", name: "Name", by: (row) => text(row, by) },
-    { key: "rate", name: "Req/s", class: "number", by: (row) => number(row, "rate") },
+    { key: "name", name: "Name", by: (row) => row.name },
+    { key: "rate", name: "Req/s", class: "number", by: (row) => row.figures.rate },
     {
       key: "errors",
       name: "Errors",
       class: "number",
       title: "Client errors, server errors and timeouts",
-      by: errors,
+      by: (row) => errorShare(row.figures),
     },
     ...(hasPending ? [pendingColumn] : []),
-    ...Object.entries(PERCENTILES).map(([key, kind]) => ({
+    ...PERCENTILES.map(([key, kind]) => ({
       key,
       name: key,
       class: kind,
-      by: (row: Row) => known(row, key),
+      by: (row: Row) => row.figures[`${key}_us`] ?? null,
     })),
   ]);
 </script>
 
-<Panel {title} {about} {sql}>
-  <ResourceView of={figures}>
+<Panel {title} {about} sql={details.data?.sql}>
+  <ResourceView of={details}>
     {#if rows.length}
       <Table
         label={title}
         {columns}
         {rows}
-        key={(row) => `${text(row, by)}\n${text(row, beside ?? "")}\n${link(row)}`}
+        key={(row) => JSON.stringify(row.tags)}
         order="-rate"
         parameter="{by}-sort"
         rowsShown={20}
       >
         {#snippet row(row)}
+          {const { name, beside, figures, pending } = $derived(row)}
           <th scope="row">
-            <a href={link(row)} title={text(row, by)}>{text(row, by) || "(unknown)"}</a>
-            {#if beside}<span class="quiet">{text(row, beside)}</span>{/if}
+            <a href={link(row)} title={name}>{name || "(unknown)"}</a>
+            {#if beside}<span class="quiet">{beside}</span>{/if}
           </th>
-          <td class="number">{amount(number(row, "rate"))}</td>
-          <td class={["number", tone(row)]}>{errors(row) ? percent(errors(row)) : "0"}</td>
-          {#if hasPending}<td class={["number roomy", { warn: pending(row) > 0 }]}>
-              {amount(pending(row))}
-            </td>{/if}
-          {#each Object.entries(PERCENTILES) as [key, kind] (key)}
-            <td class={[kind, { warn: number(row, key) >= 1e6 }]}>{duration(known(row, key) || null)}</td>
+          <td class="number">{amount(figures.rate)}</td>
+          <td class={["number", TONES[stateOf(figures)]]}>
+            {errorShare(figures) ? percent(errorShare(figures)) : "0"}
+          </td>
+          {#if hasPending}<td class={["number roomy", { warn: pending > 0 }]}>{amount(pending)}</td>{/if}
+          {#each PERCENTILES as [key, kind] (key)}
+            {const micros = $derived(figures[`${key}_us`] ?? 0)}
+            <td class={[kind, { warn: micros >= 1e6 }]}>{duration(micros || null)}</td>
           {/each}
         {/snippet}
       </Table>

@@ -1,25 +1,21 @@
 <!-- TCP statistics of the connections to a service. -->
 <script lang="ts">
-  import { query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import Panel from "../../shared/page/Panel.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
-  import { clock } from "../../shared/state/clock.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { loadNetwork, networkStats } from "../service";
 
-  let { sql }: { sql: string } = $props();
+  let { service }: { service: string } = $props();
 
-  const network = createResource((signal) =>
-    loadNetwork((it) => query(it, signal), sql, view.time, clock.settled(view.time)),
-  );
+  const network = createResource((signal) => loadNetwork(service, view.time, "", signal));
 </script>
 
-<Panel title="Network" about="TCP connections to this service" {sql}>
+<Panel title="Network" about="TCP connections to this service" sql={network.data?.sql}>
   <ResourceView of={network}>
-    {#snippet children({ rows })}
+    {#snippet children(loaded)}
       <dl>
-        {#each networkStats(rows[0]) as { name, value, title, isBad } (name)}
+        {#each networkStats(loaded) as { name, value, title, isBad } (name)}
           <div {title}>
             <dt>{name}</dt>
             <dd class={{ bad: isBad }}>{value}</dd>

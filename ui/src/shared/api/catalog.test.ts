@@ -30,7 +30,7 @@ test("typing never makes the store read all requests", async () => {
     await names({ kind: "values", table: "requests", tag, typed });
     return sent.map((sql) => /FROM (\w+).*%'(.*) LIMIT/.exec(sql)!.slice(1).join(""));
   };
-  const closed = "application_map AND time > now() - 86400 AND time < closedUntil()";
+  const closed = "application_map AND time >= toStartOfHour(now() - 86400, 'UTC') AND time < closedUntil()";
   const latest = "requests AND time > now() - 300";
   expect(await statements("auto_service_1", "cart")).toEqual([closed]);
   expect(await statements("auto_service", "just-started")).toEqual([closed, latest]);

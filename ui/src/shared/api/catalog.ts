@@ -3,8 +3,6 @@
 import { query } from "./client";
 import { text, type Row } from "./rows";
 import { quoted } from "../filter/filter";
-import { RECENT, serving } from "../filter/recent";
-import { CLOSED } from "../filter/statement";
 
 export type CompletionTarget =
   | { kind: "tables" }
@@ -34,6 +32,8 @@ const SUMMARIES: Record<string, string> = {
 /** Tables with so many rows that their texts and addresses are only sought in the latest ones. */
 const BUSY_TABLES = /^(requests|l[47]_flow_log|(application|network)(_map)?|logs|spans)$/;
 const LATEST = "time > now() - 300";
+/** The hourly rollups serve this range, so it costs little however large the cluster is. */
+const RECENT = "time >= toStartOfHour(now() - 86400, 'UTC') AND time < closedUntil()";
 
 const word = (name: string): CatalogEntry => ({ name, kind: "keyword", about: "" });
 
@@ -87,13 +87,16 @@ export async function names(target: CompletionTarget): Promise<CatalogEntry[]> {
 
 /** A tag's values that contain `typed`. Of pods, those that served requests lately, if any matches. */
 async function values(table: string, tag: string, typed: string): Promise<Row[]> {
+  const pattern = quoted(`%${typed}%`);
   if (/^pod(_[01])?$/.test(tag)) {
-    const { rows } = await query(`${serving("pod")(typed)} ORDER BY display_name LIMIT ${VALUES_MAX}`);
+    // In `WHERE`, the text would be sought in every pod that ever ran.
+    const { rows } = await query(`SELECT pod AS display_name FROM application WHERE ${RECENT}
+GROUP BY display_name HAVING display_name ILIKE ${pattern} ORDER BY display_name LIMIT ${VALUES_MAX}`);
     const named = rows.filter((row) => text(row, "display_name"));
     if (named.length) return named;
   }
   const show = async (source: string, ...range: string[]) => {
-    const terms = [...(typed ? [`${tag} ILIKE ${quoted(`%${typed}%`)}`] : []), ...range];
+    const terms = [...(typed ? [`${tag} ILIKE ${pattern}`] : []), ...range];
     const filter = terms.length ? ` WHERE ${terms.join(" AND ")}` : "";
     return (await query(`SHOW TAG ${tag} VALUES FROM ${source}${filter} LIMIT ${VALUES_MAX}`)).rows;
   };
@@ -102,7 +105,7 @@ async function values(table: string, tag: string, typed: string): Promise<Row[]>
     const summary = SUMMARIES[table] ?? table;
     // No rollup has the instances of both sides.
     const hasRollup = tag.startsWith("auto_service") || /^(application|network)$/.test(summary);
-    const rows = hasRollup ? await show(summary, `time > now() - ${RECENT.last}`, CLOSED) : [];
+    const rows = hasRollup ? await show(summary, RECENT) : [];
     return rows.length ? rows : show(table, LATEST);
   }
   return (await isStoredInRows(table, tag)) ? show(table, LATEST) : show(table);

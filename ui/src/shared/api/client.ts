@@ -27,7 +27,7 @@ const TIMEOUT_MS = 70_000;
 const QUERY_TIMEOUT_MS = 3_600_000 + TIMEOUT_MS;
 /** All paths outside `/v1` are those of query languages. */
 const QUERY_PATH =
-  /^\/(?!v1\/)|^\/v1\/(query|stats|profile|top|tail|diagnosis|changes|objectives|log-patterns)\b/;
+  /^\/(?!v1\/)|^\/v1\/(query|stats|profile|top|services?|map|explore|tail|diagnosis|changes|objectives|log-patterns)\b/;
 
 /** Runs an SQL query (see docs/sql.md). Time literals are interpreted in the browser's time zone. */
 export async function query(sql: string, signal?: AbortSignal): Promise<QueryResult> {
@@ -71,7 +71,7 @@ async function request(path: string, options: RequestInit): Promise<unknown> {
   const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
   try {
     const response = await open(path, { ...options, signal });
-    const hasRows = path === "/v1/query/" || path === "/v1/tail";
+    const hasRows = ["/v1/query/", "/v1/explore/rows", "/v1/tail"].includes(path);
     const body: unknown = hasRows ? parseExactly(await response.text()) : await response.json();
     partial.record(body);
     return body;

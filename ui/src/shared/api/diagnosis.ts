@@ -1,13 +1,12 @@
 /** The node's diagnosis (docs/diagnosis.md): findings, service health and changes. */
 
-import { quoted } from "../filter/filter";
-import { needsRequestLog, where } from "../filter/statement";
+import { literal } from "../filter/filter";
 import { preferences } from "../state/preferences.svelte";
 import type { Time } from "../state/url";
-import { get, query } from "./client";
+import { get } from "./client";
 import type { Condition } from "./conditions";
-import type { Row } from "./rows";
-import type { Schema } from "./types";
+import { getPage } from "./page";
+import type { ResponseOf, Schema } from "./types";
 
 export type Finding = Schema["Finding"];
 export type Diagnosis = Schema["Diagnosis"];
@@ -35,21 +34,23 @@ export function diagnose(time: Time, signal: AbortSignal, service?: string): Pro
 export const unlisted = ({ time }: Diagnosis, lastRequest: number): Condition =>
   lastRequest + JUDGED_SECONDS >= time ? "healthy" : "no_data";
 
-/** The earlier calls (`client`, `server`) to the services in these conditions, which may have none now. */
+/** The earlier calls to the services in these conditions, which may have none now. */
 export async function formerCalls(
   { time, services }: Diagnosis,
   conditions: Condition[],
   filter: string,
   signal: AbortSignal,
-): Promise<Row[]> {
+): Promise<Schema["MapCall"][]> {
   const names = services.filter(({ state }) => conditions.includes(state)).slice(0, MISSING_MAX);
-  // Metrics cannot apply such a filter, and a day of the request log is too much to read.
-  if (!names.length || needsRequestLog(filter)) return [];
-  const servers = `auto_service_1 IN (${names.map(({ service }) => quoted(service)).join(", ")})`;
-  const sql = `SELECT auto_service_0 AS client, auto_service_1 AS server, Sum(request) AS requests
-FROM application_map ${where({ from: time - REMEMBERED_SECONDS, to: time }, filter, servers)}
-GROUP BY client, server ORDER BY requests DESC LIMIT ${10 * MISSING_MAX}`;
-  return (await query(sql, signal)).rows;
+  if (!names.length) return [];
+  const servers = `server=${names.map(({ service }) => literal(service)).join(",")}`;
+  // The node reads whole hours and closed minutes only once.
+  const range = {
+    from: Math.floor((time - REMEMBERED_SECONDS) / 3_600) * 3_600,
+    to: Math.floor(time / 60) * 60 - 60,
+  };
+  const more = { group: "service", limit_scan: true };
+  return (await getPage<ResponseOf<"map">>("/v1/map", range, `${servers} ${filter}`, signal, more)).calls;
 }
 
 /** The services' health, and the calls to those that are down. Never fails: a map is useful without. */

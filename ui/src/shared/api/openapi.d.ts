@@ -468,6 +468,363 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/explore/arrivals": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The kinds of data that the cluster has received. */
+        post: operations["explore_arrivals"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/chart": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** A heat map of requests or spans, or the volume of logs. */
+        post: operations["explore_chart"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/comparison": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The values that are more common in an area of the chart than in the other rows. */
+        post: operations["explore_comparison"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/completion": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Completions of the name or value that is being typed in a filter. */
+        post: operations["explore_completion"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/exceptions": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The exceptions in logs and spans, by type and message. */
+        post: operations["explore_exceptions"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/facets": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The most frequent values of some fields. */
+        post: operations["explore_facets"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/failures": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Failed requests by endpoint and over time. */
+        post: operations["explore_failures"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/fields": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The fields that filters, lists and groups can name. */
+        post: operations["explore_fields"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/groups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Counts, errors and durations by any fields. */
+        post: operations["explore_groups"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/live-request": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Finds the stored row of a request from the live stream. */
+        post: operations["explore_live_request"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/namespaces": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The environments and namespaces of the services that had requests. */
+        post: operations["explore_namespaces"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/observation": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Further tags of a row in a trace. */
+        post: operations["explore_observation"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/occurrences": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The latest exceptions of a group, with their stack traces. */
+        post: operations["explore_occurrences"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/patterns": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The patterns of the selected log records. */
+        post: operations["explore_patterns"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/profile-chart": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The running or waiting threads of profiled processes over time. */
+        post: operations["explore_profile_chart"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/profiles": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Profiled processes, services or hosts, the busiest first. */
+        post: operations["explore_profiles"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/row": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** All fields of one row. */
+        post: operations["explore_row"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/rows": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** A page of requests, spans or log records. */
+        post: operations["explore_rows"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/search": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Finds services, pods and hosts by a part of their name. */
+        post: operations["explore_search"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/terms": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** The terms of a filter, and what is wrong with them. */
+        post: operations["explore_terms"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/explore/translation": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** A list as SQL, and as TraceQL or LogQL. */
+        post: operations["explore_translation"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/incidents": {
         parameters: {
             query?: never;
@@ -582,6 +939,23 @@ export interface paths {
         put?: never;
         /** Accepts a loss, so that it is no longer reported as a problem. */
         post: operations["acknowledge_loss"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/map": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The calls between services, or between groups of them. */
+        get: operations["map"];
+        put?: never;
+        post?: never;
         delete?: never;
         options?: never;
         head?: never;
@@ -786,6 +1160,108 @@ export interface paths {
         };
         /** This node's connectivity to the others. */
         get: operations["reachability"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/service/details": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** A service's requests by endpoint, instance, caller or callee. */
+        get: operations["service_details"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/service/network": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** A service's TCP connections. The filter does not apply. */
+        get: operations["service_network"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/service/tags": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The tags and labels of a service's latest instances. */
+        get: operations["service_tags"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/service/traffic": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The requests of a service or a group over time. */
+        get: operations["service_traffic"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/services": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The services with their rates, errors, latencies and callers. */
+        get: operations["services"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/services/active": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** When each service had its first and its last request. */
+        get: operations["active_services"];
         put?: never;
         post?: never;
         delete?: never;
@@ -1114,6 +1590,16 @@ export interface components {
         };
         AcknowledgeLoss: {
             id: string;
+        };
+        ActiveService: {
+            /**
+             * Format: int32
+             * @description The start of the minute with its first request, in Unix seconds.
+             */
+            first_minute: number;
+            /** Format: int32 */
+            last_minute: number;
+            name: string;
         };
         AddStore: {
             /** @description The server's shard. Default: that of the responding node. */
@@ -1585,6 +2071,13 @@ export interface components {
              */
             silences: components["schemas"]["Silence"][];
         };
+        ArrivalsRequest: {
+            /**
+             * Format: int32
+             * @description Only the last seconds count. Default: all stored data.
+             */
+            last?: number | null;
+        };
         /** @description A backup of one region. */
         Backup: {
             /** @description The backup that it needs for a restore. A full backup has none. */
@@ -1699,6 +2192,22 @@ export interface components {
         };
         /** @enum {string} */
         Cause: "out_of_memory" | "crash" | "stopped" | "limit" | "certificate" | "deployment" | "command" | "lock" | "network" | "unreachable" | "hang" | "instance" | "cpu" | "throttling" | "cpu_contention" | "disk_io" | "garbage_collection" | "pool" | "fan_out" | "retries" | "traffic" | "client" | "error" | "endpoint" | "backlog" | "unknown";
+        /** @description What a result is subject to. */
+        Caveats: {
+            /**
+             * Format: int32
+             * @description The Unix second at which the figures end, if the range ends later.
+             */
+            counted_until?: number | null;
+            /** @description Notes on how to interpret the result. */
+            notes: string[];
+            partial?: components["schemas"]["Partial"] | null;
+            /**
+             * Format: int32
+             * @description The Unix second from which counts may be too low, until their minute has closed.
+             */
+            provisional_since?: number | null;
+        };
         /** @enum {string} */
         ChangeKind: "out_of_memory" | "crash" | "signal" | "deployment" | "restart";
         ChangeRequest: {
@@ -1729,6 +2238,40 @@ export interface components {
              * @default []
              */
             summary: string[];
+        };
+        /** @description A part of a chart. */
+        ChartArea: {
+            /**
+             * Format: int32
+             * @description Unix seconds. This bound and `least` are inclusive, and the other two exclusive.
+             * @default null
+             */
+            from: number | null;
+            /**
+             * Format: int64
+             * @description Durations in microseconds.
+             * @default null
+             */
+            least: number | null;
+            /**
+             * Format: int64
+             * @default null
+             */
+            most: number | null;
+            /** @default false */
+            only_errors: boolean;
+            /**
+             * Format: int32
+             * @default null
+             */
+            to: number | null;
+        };
+        /** @description SQL for dashboards and alerts, with their macros in place of the range and the step. */
+        ChartQueries: {
+            errors: string;
+            latency: string;
+            pending: string;
+            requests: string;
         };
         /** @description The result of one check. */
         Check: {
@@ -1802,6 +2345,11 @@ export interface components {
              * @default 0
              */
             unknown_locally: number;
+        };
+        CompletionRequest: components["schemas"]["PageRequest"] & {
+            /** @description The text after the caret. */
+            after?: string;
+            scope: components["schemas"]["FilterScope"];
         };
         /**
          * @description Whether an agent runs its desired configuration. `restart` means that some settings require one.
@@ -1997,6 +2545,20 @@ export interface components {
              * @default 0
              */
             pending: number;
+        };
+        Difference: {
+            field: string;
+            /** Format: double */
+            rest: number;
+            /**
+             * Format: double
+             * @description Their share of the area, and of the other rows.
+             */
+            selected: number;
+            /** @description A filter for the rows that have it. Empty if none can name the field. */
+            term: string;
+            /** @description Or a threshold, such as `> 95`. */
+            value: string;
         };
         /** @description The distribution of load across the nodes. */
         Distribution: {
@@ -2194,6 +2756,82 @@ export interface components {
         };
         /** @enum {string} */
         EvidenceUnit: "number" | "per_second" | "ratio" | "microseconds" | "bytes";
+        ExceptionGroup: {
+            /** Format: int64 */
+            count: number;
+            /** @description One for each bucket. */
+            counts: number[];
+            /**
+             * Format: int32
+             * @description Unix seconds.
+             */
+            first: number;
+            key: string;
+            /** Format: int32 */
+            last: number;
+            /** @description The latest one's. */
+            message: string;
+            service: string;
+            type: string;
+        };
+        Facet: {
+            field: string;
+            has_more: boolean;
+            sql: string;
+            /** @description The 20 most frequent. */
+            values: components["schemas"]["FacetValue"][];
+        };
+        FacetValue: {
+            /** Format: int64 */
+            count: number;
+            value: string;
+        };
+        FailureBucket: {
+            /** Format: int64 */
+            client_errors: number;
+            /** Format: int64 */
+            server_errors: number;
+            /**
+             * Format: int32
+             * @description Its start in Unix seconds.
+             */
+            time: number;
+            /** Format: int64 */
+            timeouts: number;
+        };
+        FailureGroup: {
+            /** Format: int64 */
+            code?: number | null;
+            /** Format: int64 */
+            count: number;
+            /** @description `None` if the group has all of the server's. */
+            endpoint?: string | null;
+            /**
+             * Format: int32
+             * @description Unix seconds.
+             */
+            last?: number | null;
+            /** @description That of any of its requests. */
+            message: string;
+            method: string;
+            server: string;
+            status: string;
+        };
+        FieldsRequest: {
+            scope: components["schemas"]["FilterScope"];
+        };
+        /**
+         * @description What a filter applies to.
+         * @enum {string}
+         */
+        FilterScope: "services" | "requests" | "live" | "spans" | "logs";
+        FilterTerm: {
+            /** @description The character at which it starts, from 1. */
+            column: number;
+            /** @description Why it is invalid. Tag names are only checked by queries. */
+            problem?: string | null;
+            text: string;
+        };
         /** @description A problem and the deepest service that explains it. */
         Finding: {
             /**
@@ -2376,6 +3014,11 @@ export interface components {
             /** @default 0 */
             waiting: number;
         };
+        GroupingRequest: components["schemas"]["RowSelection"] & {
+            fields: string[];
+            /** @description For groups: a field of theirs, after `-` for descending order. Default: `-count`. */
+            order?: string;
+        };
         GroupsResponse: {
             /** @default [] */
             groups: components["schemas"]["GroupSummary"][];
@@ -2387,6 +3030,21 @@ export interface components {
          * @enum {string}
          */
         Health: "ok" | "warn" | "fail";
+        HeatMap: {
+            /** @description For each bucket, the rows between each two edges. */
+            counts: number[][];
+            /** @description The bounds of the durations in microseconds. */
+            edges: number[];
+            /** @description Whether it has the durations that clients measured. */
+            is_client_side: boolean;
+            /** @description Whether it is drawn from histograms, which leave out probes. */
+            is_estimated: boolean;
+        };
+        /**
+         * @description What has the name.
+         * @enum {string}
+         */
+        HitKind: "service" | "pod" | "host" | "sender";
         /** @description What an incident did to one service. */
         Impact: {
             /**
@@ -2556,8 +3214,49 @@ export interface components {
          * @enum {string}
          */
         LinkReason: "tcp_seq" | "syscall" | "event_loop" | "parent_span_id" | "span_id" | "connection" | "x_request_id" | "trace_id";
+        ListRequest: components["schemas"]["RowSelection"] & {
+            /** @description Lists the rows before and after the one with this ID instead, the newest first. */
+            around?: string;
+            fields: string[];
+            /**
+             * Format: int64
+             * @description Default: 200.
+             */
+            limit?: number | null;
+            /** @description `time`, `duration` or `size`, after `-` for descending order. Default: `-time`. */
+            order?: string;
+            /** @description The `next` of the previous page. */
+            start?: string;
+        };
+        ListedRow: {
+            /** @description Copies of a span or log record that was delivered twice share it, as may requests that look alike. */
+            id: string;
+            /**
+             * Format: int64
+             * @description Unix microseconds.
+             */
+            time: number;
+            /** @description The ID that opens its trace, if it has one. */
+            trace: string;
+            /** @description One for each of the `fields`. */
+            values: unknown[];
+        };
         /** @description A line of the stream. */
         LiveLine: components["schemas"]["Notice"] | components["schemas"]["ObservedRequest"];
+        /** @description A request from the live stream. */
+        LiveRequestKey: {
+            /** Format: int32 */
+            client_port: number;
+            /** Format: int32 */
+            req_tcp_seq: number;
+            /** Format: int64 */
+            request_id: number;
+            /**
+             * Format: int64
+             * @description Unix microseconds.
+             */
+            start_time: number;
+        };
         /** @description A node's current load. */
         Load: {
             /**
@@ -2650,6 +3349,14 @@ export interface components {
          * @enum {string}
          */
         LossKind: "store" | "shard" | "wal";
+        MapCall: {
+            /** @description Empty for those without a value. */
+            client: string;
+            figures: components["schemas"]["RequestFigures"];
+            /** @description The most used. */
+            protocol: string;
+            server: string;
+        };
         /**
          * @description A group's matching rules. An agent must match one entry of every rule. A group without rules only has
          *     assigned agents.
@@ -2826,6 +3533,10 @@ export interface components {
              * @default 0
              */
             share_min: number;
+        };
+        Namespace: {
+            environment: string;
+            namespace: string;
         };
         NodeBatch: components["schemas"]["BatchState"] & {
             /** @default  */
@@ -3179,6 +3890,21 @@ export interface components {
             /** @default null */
             partial: components["schemas"]["Partial"] | null;
         };
+        ObservationRequest: {
+            /**
+             * Format: int64
+             * @description That row's end, in Unix microseconds.
+             */
+            end_time: number;
+            /** @description The `_id` of a row in a trace. */
+            id: string;
+            /** Format: int32 */
+            logs_from?: number;
+            /** Format: int32 */
+            logs_to?: number;
+            /** @description Also looks for log records with this trace ID, from and until these Unix seconds. */
+            trace_id?: string;
+        };
         /** @description A request as one line of JSON. */
         ObservedRequest: {
             /**
@@ -3249,6 +3975,21 @@ export interface components {
             /** @default  */
             trace_id: string;
         };
+        Occurrence: {
+            host: string;
+            message: string;
+            stack: string;
+            /**
+             * Format: int64
+             * @description Unix microseconds.
+             */
+            time: number;
+            trace_id: string;
+        };
+        OccurrencesRequest: components["schemas"]["PageRequest"] & {
+            /** @description That of a group of exceptions. */
+            key: string;
+        };
         /**
          * @description The outcome of a request. It matches the HTTP status.
          * @enum {string}
@@ -3294,6 +4035,43 @@ export interface components {
             /** @default [] */
             problems: string[];
         };
+        /** @description The time range and the filter of a page. */
+        PageRequest: {
+            /**
+             * @description In the filter syntax, such as `namespace=shop -protocol=dns`.
+             * @default
+             */
+            filter: string;
+            /**
+             * Format: int32
+             * @description The start of a fixed range, in Unix seconds.
+             * @default null
+             */
+            from: number | null;
+            /**
+             * Format: int32
+             * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+             *     from a day on with a whole hour. Default: 900.
+             * @default null
+             */
+            last: number | null;
+            /**
+             * @description Ignores the invalid terms of the filter instead of failing.
+             * @default false
+             */
+            lenient: boolean;
+            /**
+             * @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves.
+             * @default false
+             */
+            limit_scan: boolean;
+            /**
+             * Format: int32
+             * @description The end of that range, which it excludes.
+             * @default null
+             */
+            to: number | null;
+        };
         /**
          * @description Marks a result that lacks the data of some stores, or whose rollups are behind. It also says that storage
          *     is behind, unless the response's notes do. Complete results do not have it.
@@ -3303,6 +4081,15 @@ export interface components {
             message: string;
             /** @description The regions whose data is missing, wholly or in part. Empty if they have no names. */
             missing_regions: string[];
+        };
+        PendingPoint: {
+            /**
+             * Format: int64
+             * @description The peak or, in a range of over six hours, the average.
+             */
+            pending: number;
+            /** Format: int32 */
+            time: number;
         };
         Period: {
             /** Format: int32 */
@@ -3378,6 +4165,11 @@ export interface components {
              */
             app_service: string;
             /**
+             * @description Likewise in the filter syntax, such as `host=web-1 namespace=shop`.
+             * @default
+             */
+            filter: string;
+            /**
              * @description `on-cpu` or `off-cpu`.
              * @default
              */
@@ -3398,6 +4190,26 @@ export interface components {
              * @default null
              */
             time_start: number | null;
+        };
+        Profiled: {
+            /** Format: int64 */
+            hosts: number;
+            name: string;
+            /** Format: int64 */
+            processes: number;
+            /**
+             * Format: double
+             * @description The average number that were running or waiting.
+             */
+            threads: number;
+        };
+        ProfiledRequest: components["schemas"]["PageRequest"] & {
+            /** @description `on-cpu` or `off-cpu`. */
+            event: string;
+            /** @description For the list, the field to group by. Default: `app_service`, the process. */
+            group?: string;
+            /** @description That of a process or service. Default: all. */
+            name?: string;
         };
         /** @description A SQL query. */
         QueryRequest: {
@@ -3477,6 +4289,31 @@ export interface components {
             new: string;
             /** @description The URLs of a member, and of an empty server. */
             old: string;
+        };
+        /** @description Some requests, each counted once. */
+        RequestFigures: {
+            /** Format: int64 */
+            client_errors: number;
+            /**
+             * Format: double
+             * @description Percentiles of the latency in whole microseconds. Null without any response.
+             */
+            p50_us?: number | null;
+            /** Format: double */
+            p95_us?: number | null;
+            /** Format: double */
+            p99_us?: number | null;
+            /**
+             * Format: double
+             * @description Requests per second.
+             */
+            rate: number;
+            /** Format: int64 */
+            requests: number;
+            /** Format: int64 */
+            server_errors: number;
+            /** Format: int64 */
+            timeouts: number;
         };
         /** @enum {string} */
         RequestStatus: "normal" | "timeout" | "server error" | "client error" | "unknown";
@@ -3568,6 +4405,53 @@ export interface components {
              * @default 0
              */
             version: number;
+        };
+        RowDetails: {
+            /** @description A log record's. */
+            body?: string | null;
+            /** @description A span's, each with a `name` and `attributes`. */
+            events: unknown[];
+            /** @description The tags, attributes and labels that are set, and the fields of a log record in JSON. */
+            fields: components["schemas"]["RowField"][];
+            /**
+             * Format: int64
+             * @description Unix microseconds.
+             */
+            time: number;
+            trace: string;
+        };
+        RowField: {
+            name: string;
+            value: string;
+        };
+        /** @description Durations are in microseconds. Log records have none. */
+        RowGroup: {
+            /** Format: int64 */
+            count: number;
+            /** Format: int64 */
+            errors: number;
+            /** Format: double */
+            p50?: number | null;
+            /** Format: double */
+            p95?: number | null;
+            /** Format: double */
+            p99?: number | null;
+            /** Format: double */
+            total?: number | null;
+            /** @description One for each of the `fields`. */
+            values: string[];
+        };
+        RowRequest: components["schemas"]["RowSelection"] & {
+            id: string;
+        };
+        /** @description The rows that a request is about. */
+        RowSelection: components["schemas"]["PageRequest"] & {
+            area?: components["schemas"]["ChartArea"] | null;
+            /** @description A further condition in SQL. */
+            condition?: string;
+            /** @description Only the log records of this pattern. */
+            pattern?: string;
+            signal: components["schemas"]["Signal"];
         };
         /** @description Rows that were rejected for their timestamps. */
         RowsOutOfRange: {
@@ -3676,6 +4560,14 @@ export interface components {
          * @enum {string}
          */
         Scope: "agent" | "ingest" | "ingest-influx" | "ingest-loki" | "ingest-otlp" | "ingest-prometheus" | "ingest-sentry" | "ingest-skywalking" | "join-agent" | "join-node" | "join-store" | "read" | "edit" | "admin";
+        SearchHit: {
+            kind: components["schemas"]["HitKind"];
+            name: string;
+        };
+        SearchRequest: {
+            /** @description A part of a name, in any case. */
+            text: string;
+        };
         /** @description A service definition. A client or server belongs to the service if it matches any entry. */
         Service: {
             /**
@@ -3734,6 +4626,21 @@ export interface components {
              */
             truncated: boolean;
         };
+        ServiceDetail: {
+            figures: components["schemas"]["RequestFigures"];
+            /**
+             * Format: int64
+             * @description The requests that waited 10 seconds or more: the peak or, in a range of over six hours, the average.
+             */
+            pending: number;
+            /**
+             * @description An endpoint has `endpoint` and `method`, and a caller or callee `service`. An instance has `host`,
+             *     `pod`, `container`, `ip`, `port` and, if its spans name it, `instance`.
+             */
+            tags: {
+                [key: string]: string;
+            };
+        };
         ServiceHealth: {
             /** @description The figures behind the state. Empty if the service is healthy. */
             reason?: string;
@@ -3769,6 +4676,38 @@ export interface components {
             requests: number;
             /** @description The service's name or address. Empty if unknown. */
             service: string;
+        };
+        ServiceSummary: {
+            /** @description The three busiest. */
+            callers: string[];
+            callers_count: number;
+            figures: components["schemas"]["RequestFigures"];
+            /** @description Whether any request waited 10 seconds or more for a response. */
+            has_pending: boolean;
+            /**
+             * Format: int64
+             * @description Those with requests in the last five closed minutes of the range.
+             */
+            instances: number;
+            /**
+             * Format: int32
+             * @description The start of the minute with its last request, in Unix seconds.
+             */
+            last_minute: number;
+            /** @description Its display name or address. Empty if unknown. */
+            name: string;
+            /** @description Up to three, the most used first. */
+            protocols: string[];
+            /** @description The rate in up to 31 steps. Only the 300 busiest services have it. */
+            rates: number[];
+        };
+        ServiceTag: {
+            /** @description The label, in such a set. Those with more than three values are left out. */
+            label?: string | null;
+            /** @description Such as `pod_ns`, or a set of labels such as `k8s.label`. */
+            tag: string;
+            /** @description That of the busiest instances first. */
+            values: string[];
         };
         /** @description The self time of all spans of a service. */
         ServiceTime: {
@@ -3904,6 +4843,11 @@ export interface components {
          * @description A share of agents, in hundredths of a percent.
          */
         Share: number;
+        /**
+         * @description A kind of rows, and their table in SQL.
+         * @enum {string}
+         */
+        Signal: "requests" | "spans" | "logs";
         Silence: {
             /** @default  */
             comment: string;
@@ -4052,6 +4996,11 @@ export interface components {
             unresolved: components["schemas"]["Findings"];
         };
         String: string;
+        Suggestion: {
+            about: string;
+            inserted: string;
+            label: string;
+        };
         SwitchScope: "all" | {
             group: string;
         } | {
@@ -4101,30 +5050,14 @@ export interface components {
         };
         /** @enum {string} */
         TagKind: "ip" | "internet" | "region" | "az" | "host" | "chost" | "vpc" | "subnet" | "pod_cluster" | "pod_node" | "pod_ns" | "pod_group" | "pod" | "pod_service" | "process" | "container" | "unit" | "agent" | "service" | "pod_ingress" | "lb" | "natgw" | "app_service" | "hypervisor" | "app_instance" | "request_type" | "request_domain" | "endpoint" | "version" | "user_agent" | "response_exception" | "interface";
-        TailRequest: {
-            /** @description That of the previous response, from any node. Without it, the query reads all rows stored so far. */
+        TailRequest: components["schemas"]["ListRequest"] & {
+            /** @description That of the previous response, from any node. */
             cursor?: string | null;
-            /** @description A `SELECT` from that table, without aggregates. A condition on `time` would hide late rows. */
-            sql: string;
-            table: components["schemas"]["TailTable"];
-            /** @description IANA time zone for dates in the query. Default: UTC. */
-            timezone?: string | null;
         };
-        TailResponse: {
-            /** @description Empty if nothing has been stored since the cursor. */
-            columns: string[];
-            cursor: string;
-            partial?: components["schemas"]["Partial"] | null;
-            /**
-             * Format: int64
-             * @description How many more of those rows match than the query's `LIMIT` allows. 0 without a cursor.
-             */
-            skipped: number;
-            /** @description The query's result for the rows that have been stored since the cursor. */
-            values: unknown[][];
+        TermsRequest: {
+            filter: string;
+            scope: components["schemas"]["FilterScope"];
         };
-        /** @enum {string} */
-        TailTable: "logs" | "spans";
         /** @description A part of the time that a request takes longer than in the baseline. */
         TimeShare: {
             /**
@@ -4145,8 +5078,21 @@ export interface components {
          */
         TokenSource: "cluster" | "file";
         TopResponse: {
+            /**
+             * Format: int32
+             * @description The Unix second at which they end.
+             */
+            counted_until?: number | null;
             partial?: components["schemas"]["Partial"] | null;
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description The Unix second from which they may be too low, until their minute has closed.
+             */
+            provisional_since?: number | null;
+            /**
+             * Format: int32
+             * @description The time that the counts cover. It leaves out the time before the first data.
+             */
             seconds: number;
             /** @description Busiest first. */
             services: components["schemas"]["ServiceStats"][];
@@ -4172,6 +5118,14 @@ export interface components {
             time_start: number | null;
             /** @default  */
             trace_id: string;
+        };
+        TrafficPoint: {
+            figures: components["schemas"]["RequestFigures"];
+            /**
+             * Format: int32
+             * @description The start of the step, in Unix seconds.
+             */
+            time: number;
         };
         /** @description A node that did not respond. */
         Unresponsive: {
@@ -5588,6 +6542,830 @@ export interface operations {
             };
         };
     };
+    explore_arrivals: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ArrivalsRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description Those of `application`, `spans`, `logs` and `samples` that have rows. */
+                        tables: string[];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_chart: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RowSelection"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        errors: number[];
+                        heat?: components["schemas"]["HeatMap"] | null;
+                        /** @description A query for a dashboard or an alerting rule to start from. */
+                        panel_sql: string;
+                        /**
+                         * Format: int32
+                         * @description With `limit_scan`, the length of the range's end, if only that was read.
+                         */
+                        part_seconds?: number | null;
+                        /**
+                         * Format: double
+                         * @description If many rows have to be read, the share of them that pass the filter.
+                         */
+                        share?: number | null;
+                        sql: string;
+                        /** @description The start of each bucket, in Unix seconds. */
+                        times: number[];
+                        /** @description This and the next two have a number for each bucket. */
+                        totals: number[];
+                        /** @description Empty except for logs. */
+                        warnings: number[];
+                        /**
+                         * Format: int32
+                         * @description The buckets' width in seconds.
+                         */
+                        width: number;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_comparison: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RowSelection"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The largest first. */
+                        differences: components["schemas"]["Difference"][];
+                        /** @description How many were examined. */
+                        fields: number;
+                        is_comparable: boolean;
+                        rest: number;
+                        /** @description The sizes of the samples, of up to 1,000 rows. */
+                        selected: number;
+                        /** @description Each returns a sample. */
+                        sql: string[];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_completion: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["CompletionRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        after: string;
+                        before: string;
+                        /** @description Whether a value is being typed, rather than a tag's name. */
+                        is_value: boolean;
+                        /** @description Of the names, only the short and the common ones; `fields` has all. */
+                        suggestions: components["schemas"]["Suggestion"][];
+                        /** @description What there is of it. */
+                        typed: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_exceptions: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PageRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        groups: components["schemas"]["ExceptionGroup"][];
+                        /** @description Whether the filter has terms that do not apply to logs. */
+                        is_partly_filtered: boolean;
+                        /** @description The groups of logs, and those of spans. */
+                        sql: string[];
+                        /** @description The start of each bucket, in Unix seconds. */
+                        times: number[];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_facets: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["GroupingRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        facets: components["schemas"]["Facet"][];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_failures: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PageRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        buckets: components["schemas"]["FailureBucket"][];
+                        buckets_sql: string;
+                        /** @description The 100 with the most failures. */
+                        groups: components["schemas"]["FailureGroup"][];
+                        /** @description False if they come from the rollups, which have no probes, codes, messages or times. */
+                        has_details: boolean;
+                        /** @description A query for a dashboard or an alerting rule to start from. */
+                        panel_sql: string;
+                        sql: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_fields: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["FieldsRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The tags, and the attributes that are in use. */
+                        fields: components["schemas"]["Suggestion"][];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_groups: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["GroupingRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The first 500. */
+                        groups: components["schemas"]["RowGroup"][];
+                        has_more: boolean;
+                        sql: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_live_request: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["LiveRequestKey"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The row ID that opens its trace, once it is stored. */
+                        id?: string | null;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_namespaces: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PageRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        namespaces: components["schemas"]["Namespace"][];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_observation: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ObservationRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        has_logs: boolean;
+                        /** @description Those that a trace does not include, such as `pod_1` and `user_agent`. */
+                        tags: {
+                            [key: string]: string;
+                        };
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_occurrences: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["OccurrencesRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The latest 20. */
+                        occurrences: components["schemas"]["Occurrence"][];
+                        sql: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_patterns: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RowSelection"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The most frequent first. */
+                        patterns: components["schemas"]["LogPattern"][];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_profile_chart: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ProfiledRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description A query for a dashboard or an alerting rule to start from. */
+                        panel_sql: string;
+                        sql: string;
+                        /** @description The average number that were running or waiting. */
+                        threads: number[];
+                        /** @description The start of each complete bucket, in Unix seconds. */
+                        times: number[];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_profiles: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ProfiledRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The busiest 1,000. */
+                        rows: components["schemas"]["Profiled"][];
+                        sql: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_row: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RowRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        row?: components["schemas"]["RowDetails"] | null;
+                        sql: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_rows: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ListRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description With `around`, the ID of a row that is newer than all of these. */
+                        newer?: string | null;
+                        /** @description Where the next page starts, if there is one. With a limit of 10,000, that is at this page's last row. */
+                        next?: string | null;
+                        rows: components["schemas"]["ListedRow"][];
+                        /** @description Returns each row's time and values. */
+                        sql: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_search: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["SearchRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        has_more: boolean;
+                        /** @description Up to six of each kind, the closest first. */
+                        hits: components["schemas"]["SearchHit"][];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_terms: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TermsRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        terms: components["schemas"]["FilterTerm"][];
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    explore_translation: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ListRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The terms that this language has no equivalent of. */
+                        omitted: string[];
+                        /** @description Its filter in LogQL for logs, and otherwise in TraceQL. */
+                        query: string;
+                        sql: string;
+                    } & components["schemas"]["Caveats"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
     incidents: {
         parameters: {
             query?: {
@@ -5885,6 +7663,87 @@ export interface operations {
             };
         };
     };
+    map: {
+        parameters: {
+            query?: {
+                /**
+                 * @description `service`, `namespace`, `unit`, `host`, `cluster`, `zone`, `region`, or an attribute such as
+                 *     `k8s.label.team`. Default: the first of those that has at most 100 values, and more than one.
+                 */
+                group?: string;
+                /**
+                 * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+                 *     from a day on with a whole hour. Default: 900.
+                 */
+                last?: number | null;
+                /** @description The start of a fixed range, in Unix seconds. */
+                from?: number | null;
+                /** @description The end of that range, which it excludes. */
+                to?: number | null;
+                /** @description In the filter syntax, such as `namespace=shop -protocol=dns`. */
+                filter?: string;
+                /** @description Ignores the invalid terms of the filter instead of failing. */
+                lenient?: boolean;
+                /** @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves. */
+                limit_scan?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description The attributes that it can also be grouped by. */
+                        attributes: string[];
+                        /** @description Busiest first, as their clients observed them. */
+                        calls: components["schemas"]["MapCall"][];
+                        /** @description What the calls are grouped by. */
+                        group: string;
+                        /** @description The groupings that have values, without attributes. */
+                        groups: string[];
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which the figures end, if the range ends later.
+                         */
+                        counted_until?: number | null;
+                        /** @description Notes on how to interpret the result. */
+                        notes: string[];
+                        partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which counts may be too low, until their minute has closed.
+                         */
+                        provisional_since?: number | null;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description Set if `limit_scan` has cut the range to this many seconds at its end.
+                         */
+                        part_seconds?: number | null;
+                        /** @description A SQL query with the same figures. */
+                        sql: string;
+                    };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
     metrics: {
         parameters: {
             query?: {
@@ -6035,6 +7894,10 @@ export interface operations {
                 status?: string | null;
                 /** @description The agent ID. */
                 agent?: number | null;
+                /** @description Terms such as `code=5xx duration>1s`; see `docs/filters.md`. */
+                filter?: string | null;
+                /** @description Ignores the filter's invalid terms instead of refusing them. */
+                lenient?: boolean | null;
             };
             header?: never;
             path?: never;
@@ -6191,6 +8054,8 @@ export interface operations {
                 profile_event_type?: string;
                 /** @description An additional SQL condition on tags. */
                 tag_filter?: string;
+                /** @description Likewise in the filter syntax, such as `host=web-1 namespace=shop`. */
+                filter?: string;
                 /** @description Unix seconds. */
                 time_start?: number | null;
                 time_end?: number | null;
@@ -6453,6 +8318,474 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Reachability"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    service_details: {
+        parameters: {
+            query: {
+                /** @description The service's name. */
+                name: string;
+                by: "endpoint" | "instance" | "caller" | "callee";
+                /**
+                 * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+                 *     from a day on with a whole hour. Default: 900.
+                 */
+                last?: number | null;
+                /** @description The start of a fixed range, in Unix seconds. */
+                from?: number | null;
+                /** @description The end of that range, which it excludes. */
+                to?: number | null;
+                /** @description In the filter syntax, such as `namespace=shop -protocol=dns`. */
+                filter?: string;
+                /** @description Ignores the invalid terms of the filter instead of failing. */
+                lenient?: boolean;
+                /** @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves. */
+                limit_scan?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description Busiest first. */
+                        rows: components["schemas"]["ServiceDetail"][];
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which the figures end, if the range ends later.
+                         */
+                        counted_until?: number | null;
+                        /** @description Notes on how to interpret the result. */
+                        notes: string[];
+                        partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which counts may be too low, until their minute has closed.
+                         */
+                        provisional_since?: number | null;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description Set if `limit_scan` has cut the range to this many seconds at its end.
+                         */
+                        part_seconds?: number | null;
+                        /** @description A SQL query with the same figures. */
+                        sql: string;
+                    };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    service_network: {
+        parameters: {
+            query: {
+                /** @description The service's name. Without qualifiers, it means all services that share it. */
+                name: string;
+                /**
+                 * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+                 *     from a day on with a whole hour. Default: 900.
+                 */
+                last?: number | null;
+                /** @description The start of a fixed range, in Unix seconds. */
+                from?: number | null;
+                /** @description The end of that range, which it excludes. */
+                to?: number | null;
+                /** @description In the filter syntax, such as `namespace=shop -protocol=dns`. */
+                filter?: string;
+                /** @description Ignores the invalid terms of the filter instead of failing. */
+                lenient?: boolean;
+                /** @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves. */
+                limit_scan?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** Format: double */
+                        bytes_per_second?: number | null;
+                        /** Format: int64 */
+                        client_resets: number;
+                        /** Format: int64 */
+                        connect_timeouts: number;
+                        /**
+                         * Format: double
+                         * @description The mean time of a handshake.
+                         */
+                        connect_us?: number | null;
+                        /** Format: int64 */
+                        connections: number;
+                        /**
+                         * Format: double
+                         * @description The share of the packets, from 0 to 1.
+                         */
+                        retransmitted?: number | null;
+                        /**
+                         * Format: int64
+                         * @description Includes refused connections.
+                         */
+                        server_resets: number;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which the figures end, if the range ends later.
+                         */
+                        counted_until?: number | null;
+                        /** @description Notes on how to interpret the result. */
+                        notes: string[];
+                        partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which counts may be too low, until their minute has closed.
+                         */
+                        provisional_since?: number | null;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description Set if `limit_scan` has cut the range to this many seconds at its end.
+                         */
+                        part_seconds?: number | null;
+                        /** @description A SQL query with the same figures. */
+                        sql: string;
+                    };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    service_tags: {
+        parameters: {
+            query: {
+                /** @description The service's name. Without qualifiers, it means all services that share it. */
+                name: string;
+                /**
+                 * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+                 *     from a day on with a whole hour. Default: 900.
+                 */
+                last?: number | null;
+                /** @description The start of a fixed range, in Unix seconds. */
+                from?: number | null;
+                /** @description The end of that range, which it excludes. */
+                to?: number | null;
+                /** @description In the filter syntax, such as `namespace=shop -protocol=dns`. */
+                filter?: string;
+                /** @description Ignores the invalid terms of the filter instead of failing. */
+                lenient?: boolean;
+                /** @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves. */
+                limit_scan?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        tags: components["schemas"]["ServiceTag"][];
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which the figures end, if the range ends later.
+                         */
+                        counted_until?: number | null;
+                        /** @description Notes on how to interpret the result. */
+                        notes: string[];
+                        partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which counts may be too low, until their minute has closed.
+                         */
+                        provisional_since?: number | null;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description Set if `limit_scan` has cut the range to this many seconds at its end.
+                         */
+                        part_seconds?: number | null;
+                        /** @description A SQL query with the same figures. */
+                        sql: string;
+                    };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    service_traffic: {
+        parameters: {
+            query: {
+                /** @description The name of a service, or a value of `group`. */
+                name: string;
+                /** @description As for the map. Default: `service`. */
+                group?: string | null;
+                /** @description Reports the requests as their clients observed them. */
+                as_clients?: boolean;
+                /**
+                 * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+                 *     from a day on with a whole hour. Default: 900.
+                 */
+                last?: number | null;
+                /** @description The start of a fixed range, in Unix seconds. */
+                from?: number | null;
+                /** @description The end of that range, which it excludes. */
+                to?: number | null;
+                /** @description In the filter syntax, such as `namespace=shop -protocol=dns`. */
+                filter?: string;
+                /** @description Ignores the invalid terms of the filter instead of failing. */
+                lenient?: boolean;
+                /** @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves. */
+                limit_scan?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        charts: components["schemas"]["ChartQueries"];
+                        /** @description Whether the latency is the one that clients measured. */
+                        is_client_side: boolean;
+                        is_latency_exact: boolean;
+                        /** @description It received no requests, so these are the ones that it sent. */
+                        is_outbound: boolean;
+                        /** @description Empty unless a request to it waited 10 seconds or more. */
+                        pending: components["schemas"]["PendingPoint"][];
+                        /** @description One for each step, the oldest first. */
+                        points: components["schemas"]["TrafficPoint"][];
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which the figures end, if the range ends later.
+                         */
+                        counted_until?: number | null;
+                        /** @description Notes on how to interpret the result. */
+                        notes: string[];
+                        partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which counts may be too low, until their minute has closed.
+                         */
+                        provisional_since?: number | null;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description Set if `limit_scan` has cut the range to this many seconds at its end.
+                         */
+                        part_seconds?: number | null;
+                        /** @description A SQL query with the same figures. */
+                        sql: string;
+                    };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    services: {
+        parameters: {
+            query?: {
+                /**
+                 * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+                 *     from a day on with a whole hour. Default: 900.
+                 */
+                last?: number | null;
+                /** @description The start of a fixed range, in Unix seconds. */
+                from?: number | null;
+                /** @description The end of that range, which it excludes. */
+                to?: number | null;
+                /** @description In the filter syntax, such as `namespace=shop -protocol=dns`. */
+                filter?: string;
+                /** @description Ignores the invalid terms of the filter instead of failing. */
+                lenient?: boolean;
+                /** @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves. */
+                limit_scan?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /**
+                         * Format: int32
+                         * @description Set if the callers are only those of this many seconds at the end of the range.
+                         */
+                        callers_seconds?: number | null;
+                        /** @description Whether percentiles come from single requests. Those from histograms are within 9%. */
+                        is_latency_exact: boolean;
+                        /** @description Busiest first. */
+                        services: components["schemas"]["ServiceSummary"][];
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which the figures end, if the range ends later.
+                         */
+                        counted_until?: number | null;
+                        /** @description Notes on how to interpret the result. */
+                        notes: string[];
+                        partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which counts may be too low, until their minute has closed.
+                         */
+                        provisional_since?: number | null;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description Set if `limit_scan` has cut the range to this many seconds at its end.
+                         */
+                        part_seconds?: number | null;
+                        /** @description A SQL query with the same figures. */
+                        sql: string;
+                    };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    active_services: {
+        parameters: {
+            query?: {
+                /**
+                 * @description The length of a range that ends now, in seconds. From 15 minutes on it starts with a whole minute, and
+                 *     from a day on with a whole hour. Default: 900.
+                 */
+                last?: number | null;
+                /** @description The start of a fixed range, in Unix seconds. */
+                from?: number | null;
+                /** @description The end of that range, which it excludes. */
+                to?: number | null;
+                /** @description In the filter syntax, such as `namespace=shop -protocol=dns`. */
+                filter?: string;
+                /** @description Ignores the invalid terms of the filter instead of failing. */
+                lenient?: boolean;
+                /** @description Reads only the end of a range that has too many rows for a filter that no rollup or index serves. */
+                limit_scan?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /** @description Busiest first. */
+                        services: components["schemas"]["ActiveService"][];
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description The Unix second at which the figures end, if the range ends later.
+                         */
+                        counted_until?: number | null;
+                        /** @description Notes on how to interpret the result. */
+                        notes: string[];
+                        partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which counts may be too low, until their minute has closed.
+                         */
+                        provisional_since?: number | null;
+                    } & {
+                        /**
+                         * Format: int32
+                         * @description Set if `limit_scan` has cut the range to this many seconds at its end.
+                         */
+                        part_seconds?: number | null;
+                        /** @description A SQL query with the same figures. */
+                        sql: string;
+                    };
                 };
             };
             /** @description Failure */
@@ -7047,7 +9380,16 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["TailResponse"];
+                    "application/json": {
+                        cursor: string;
+                        /** @description Those that have been stored since the cursor. */
+                        rows: components["schemas"]["ListedRow"][];
+                        /**
+                         * Format: int64
+                         * @description How many more of them match than the limit allows. 0 without a cursor.
+                         */
+                        skipped: number;
+                    } & components["schemas"]["Caveats"];
                 };
             };
             /** @description Failure */

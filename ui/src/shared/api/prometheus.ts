@@ -1,6 +1,6 @@
 /** Client for the node's Prometheus API (see docs/promql.md). */
 
-import { bucketSeconds } from "../filter/statement";
+import { bucketSeconds } from "../state/buckets";
 import { open } from "./client";
 import { partial } from "./partial.svelte";
 

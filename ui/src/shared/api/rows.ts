@@ -25,12 +25,3 @@ export function notesOf({ DESCRIPTION, partial }: ResponseOf<"query">): string[]
   const inBanner = partial?.message.split("; ") ?? [];
   return DESCRIPTION.split("; ").filter((it) => it && !inBanner.includes(it));
 }
-
-/** Adds a note if a result has reached its statement's limit. `kept` describes the rows, as in "busiest". */
-export const noteLimit = (result: QueryResult, limit: number, kept: string): QueryResult =>
-  result.rows.length < limit
-    ? result
-    : { ...result, notes: [...result.notes, `only the ${limit.toLocaleString("en")} ${kept} are included`] };
-
-/** Runs a statement. */
-export type Query = (sql: string) => Promise<QueryResult>;

@@ -11,3 +11,15 @@ export type ResponseOf<Name extends keyof operations> = operations[Name]["respon
 }
   ? Body
   : never;
+
+/** The JSON that an operation takes. */
+export type BodyOf<Name extends keyof operations> = operations[Name] extends {
+  requestBody: { content: { "application/json": infer Body } };
+}
+  ? Body
+  : never;
+
+/** The operations under /v1/explore/, without that prefix. */
+export type ExploreName = {
+  [Name in keyof operations]: Name extends `explore_${infer Rest}` ? Rest : never;
+}[keyof operations];

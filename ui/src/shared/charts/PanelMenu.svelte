@@ -3,7 +3,7 @@
   import type { Snippet } from "svelte";
 
   import { csv, download } from "../csv";
-  import { bucketSeconds } from "../filter/statement";
+  import { bucketSeconds } from "../state/buckets";
   import { clock } from "../state/clock.svelte";
   import { view } from "../state/view.svelte";
   import { expandMacros, LANGUAGES, type ChartQuery } from "./query";

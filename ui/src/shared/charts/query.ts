@@ -1,6 +1,5 @@
 /** The query behind a chart, in the form that a dashboard or an alerting rule can start from. */
 
-import { conditions, type Scope } from "../filter/filter";
 import type { Range } from "./lines";
 
 export type Language = "promql" | "logql" | "sql" | "traceql";
@@ -18,20 +17,9 @@ export interface ChartQuery {
   text: string;
 }
 
-interface SeriesStatement {
-  metrics: string;
-  table: string;
-  filter?: string;
-  scope?: Scope;
-  more?: string[];
-}
-
-/** SQL for metrics over time. An alert that is created from it uses the first. */
-export function seriesQuery({ metrics, table, filter = "", scope, more = [] }: SeriesStatement): ChartQuery {
-  const where = ["$__timeFilter", ...conditions(filter, scope), ...more].join(" AND ");
-  const text = `SELECT $__timeGroup AS t, ${metrics}\nFROM ${table} WHERE ${where} GROUP BY t ORDER BY t`;
-  return { language: "sql", text };
-}
+/** For the `panel_sql` of a response, once that has arrived. */
+export const sqlQuery = (text?: string): ChartQuery | undefined =>
+  text ? { language: "sql", text } : undefined;
 
 /** Strings, quoted identifiers and comments, in which a quote means something else. */
 export const SQL_OPAQUE = /('(?:[^'\\]|\\.)*'|"[^"]*"|`[^`]*`|--[^\n]*|\/\*.*?\*\/)/s;

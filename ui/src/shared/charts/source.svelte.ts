@@ -1,7 +1,7 @@
 /** Loads the data of charts, for the page's time range and for the period that it is compared with. */
 
 import { createResource, type Resource } from "../api/resource.svelte";
-import { seconds } from "../filter/statement";
+import { seconds } from "../state/buckets";
 import { clock } from "../state/clock.svelte";
 import { parseDuration, type Time } from "../state/url";
 import { view } from "../state/view.svelte";

@@ -1,14 +1,15 @@
-<!-- Filter input with completion. See api/filter.ts for the syntax. -->
+<!-- Filter input with completion. docs/filters.md has the syntax. -->
 <script lang="ts">
   import { tick, untrack } from "svelte";
 
+  import type { ResponseOf } from "../api/types";
   import { view } from "../state/view.svelte";
   import type { Scope } from "./filter";
-  import { siteAt, suggest, type Site, type Suggestion } from "./suggestions";
+  import { complete, namesLike, type Caret, type Suggestion } from "./suggestions";
 
   let { scope }: { scope: Scope } = $props();
 
-  const PLACEHOLDERS = {
+  const PLACEHOLDERS: Partial<Record<Scope, string>> = {
     services: "Filter: name, host=…, code=5xx",
     requests: "Filter: text, code=5xx, duration>1s",
     spans: "Filter: text, attribute.NAME=…, duration>1s",
@@ -22,11 +23,14 @@
   let text = $state(view.typedFilter);
   let typing: ReturnType<typeof setTimeout> | undefined;
 
-  /** Where the caret is; undefined while the list is closed. */
-  let site = $state.raw<Site>();
-  let offered = $state.raw<{ site: Site; all: Suggestion[] }>();
+  /** Undefined once the filter has been submitted. */
+  let caret = $state.raw<Caret>();
+  let found = $state.raw<{ caret: Caret; completion: ResponseOf<"explore_completion"> }>();
+  let isDismissed = $state(false);
+  let hasPaused = $state(false);
   let active = $state(-1);
-  const options = $derived(site && offered?.site === site ? offered.all : []);
+  const completion = $derived(caret && found?.caret === caret ? found.completion : undefined);
+  const options = $derived((!isDismissed && completion?.suggestions) || []);
 
   // Sync with the URL after navigation, but keep a trailing space: the user is still typing.
   $effect(() => {
@@ -36,58 +40,70 @@
   $effect(() => () => clearTimeout(typing));
 
   $effect(() => {
-    const wanted = site;
+    const wanted = caret;
     if (!wanted) return;
     const abort = new AbortController();
+    const { signal } = abort;
+    const load = async () => {
+      const completion = await complete(wanted, scope, view.time, signal);
+      if (!signal.aborted) found = { caret: wanted, completion };
+      if (completion.is_value || !completion.typed) return;
+      const suggestions = await namesLike(completion.typed, scope);
+      if (!signal.aborted) found = { caret: wanted, completion: { ...completion, suggestions } };
+    };
     // Values cost a query, so wait for a pause. If it fails, the page's own queries show why.
-    const load = () =>
-      suggest(wanted, scope, view.time, abort.signal).then(
-        (all) => abort.signal.aborted || (offered = { site: wanted, all }),
-        () => {},
-      );
-    const timer = setTimeout(load, wanted.tag ? 120 : 0);
+    const timer = setTimeout(() => load().catch(() => {}), 120);
     return () => (clearTimeout(timer), abort.abort());
+  });
+  // Half of a tag's value would match nothing, so that waits for a space or Enter.
+  $effect(() => {
+    if (!hasPaused || completion?.is_value !== false) return;
+    hasPaused = false;
+    untrack(apply);
   });
 
   const apply = () => view.set({ filter: text.trim() }, { replace: true });
 
   function look() {
-    site = siteAt(text, input.selectionStart ?? text.length);
+    const at = input.selectionStart ?? text.length;
+    caret = { before: text.slice(0, at), after: text.slice(at) };
+    isDismissed = false;
     active = -1;
   }
 
-  /** Debounces input. Half of a tag's value would match nothing, so that waits for a space or Enter. */
+  /** Debounces input. */
   function typed() {
     look();
     clearTimeout(typing);
-    if (!site?.tag) typing = setTimeout(apply, 350);
+    hasPaused = false;
+    typing = setTimeout(() => (hasPaused = true), 350);
   }
 
   async function accept({ inserted }: Suggestion) {
-    const { from, to, tag } = site!;
-    const rest = text.slice(to);
-    text = text.slice(0, from) + inserted + (tag ? rest.trimStart() : rest);
+    const { before, after, is_value } = completion!;
+    text = before + inserted + after;
     await tick();
-    input.setSelectionRange(from + inserted.length, from + inserted.length);
-    if (tag) submit();
+    input.setSelectionRange(before.length + inserted.length, before.length + inserted.length);
+    if (is_value) submit();
     else typed();
   }
 
   function submit(event?: SubmitEvent) {
     event?.preventDefault();
     clearTimeout(typing);
-    site = undefined;
+    caret = undefined;
+    hasPaused = false;
     apply();
   }
 
   function pressed(event: KeyboardEvent) {
     const { key } = event;
     const chosen = options[active];
-    if (key === "ArrowDown" && !site) look();
+    if (key === "ArrowDown" && (!caret || isDismissed)) look();
     else if (key === "ArrowDown" && options.length) active = (active + 1) % options.length;
     else if (key === "ArrowUp" && options.length) active = (active < 1 ? options.length : active) - 1;
     else if ((key === "Enter" || key === "Tab") && chosen) void accept(chosen);
-    else if (key === "Escape" && options.length) site = undefined;
+    else if (key === "Escape" && options.length) isDismissed = true;
     else return;
     event.preventDefault();
   }

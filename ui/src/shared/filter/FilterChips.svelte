@@ -1,14 +1,22 @@
-<!-- Shows the environment, the namespace and each filter term as a removable chip. -->
+<!-- Shows the environment, the namespace and each filter term as a removable chip, and the invalid terms. -->
 <script lang="ts">
+  import { termsOf } from "../api/page";
+  import { createResource } from "../api/resource.svelte";
   import { SELECTOR_TAGS } from "../state/url";
   import { view } from "../state/view.svelte";
-  import { parseFilter, term } from "./filter";
+  import { term, type Scope } from "./filter";
 
-  let { hasFilter }: { hasFilter: boolean } = $props();
+  /** Without a scope, the page has no filter. */
+  let { scope }: { scope?: Scope } = $props();
 
-  const terms = $derived(hasFilter ? parseFilter(view.typedFilter).map(({ text }) => text) : []);
-  const without = (at: number) =>
-    view.linkHere({ filter: terms.filter((_, other) => other !== at).join(" ") || undefined });
+  const found = createResource(async (signal) => scope && termsOf(view.typedFilter, scope, signal), {
+    live: false,
+  });
+  const terms = $derived(found.data ?? []);
+  function without(at: number) {
+    const others = terms.toSpliced(at, 1).map(({ text }) => text);
+    return view.linkHere({ filter: others.join(" ") || undefined });
+  }
 </script>
 
 {#snippet chip(text: string, href: string)}
@@ -20,4 +28,7 @@
 {#each SELECTOR_TAGS.filter((tag) => view.get(tag)) as tag (tag)}
   {@render chip(term(tag, view.get(tag)), view.linkHere({ [tag]: undefined }))}
 {/each}
-{#each terms as text, at (`${at} ${text}`)}{@render chip(text, without(at))}{/each}
+{#each terms as { text }, at (`${at} ${text}`)}{@render chip(text, without(at))}{/each}
+{#each terms.filter(({ problem }) => problem) as { text, problem }, at (at)}
+  <span class="warn" role="status">Ignoring {text}: {problem}.</span>
+{/each}

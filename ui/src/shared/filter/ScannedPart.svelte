@@ -1,34 +1,29 @@
-<!-- Says that a page shows only the end of its range, and offers the rest; see scan.ts. -->
+<!-- Says that a page shows only the end of its range, and offers the rest. -->
 <script module lang="ts">
-  import type { Query } from "../api/rows";
-  import { clock } from "../state/clock.svelte";
+  import { seconds as lengthOf } from "../state/buckets";
   import { view } from "../state/view.svelte";
-  import { scannedPart, type Scan } from "./scan";
-  import { seconds } from "./statement";
 
   /** The parameter has the length of the range that the user asked for. A longer one needs another click. */
-  const readsAll = $derived(Number(view.get("read")) >= seconds(view.time));
+  const isAllRead = $derived(Number(view.get("read")) >= lengthOf(view.time));
 
-  /** `scannedPart`, unless the user has asked for all. Call it before a resource's first `await`. */
-  export const partFinder = (query: Query) =>
-    readsAll ? async () => undefined : (scan: Scan) => scannedPart(query, scan, clock.now());
+  /** Whether the user has asked for the whole range. Call it before a resource's first `await`. */
+  export const readsAll = () => isAllRead;
 </script>
 
 <script lang="ts">
   import { longDuration } from "../format";
-  import type { Time } from "../state/url";
 
-  let { part }: { part?: Time } = $props();
+  let { seconds }: { seconds?: number | null } = $props();
 </script>
 
-{#if part}
+{#if seconds}
   <p role="status">
-    <b class="warn">Only the last {longDuration(seconds(part))} of the range.</b>
+    <b class="warn">Only the last {longDuration(seconds)} of the range.</b>
     This filter or grouping has to read many rows.
-    {#if readsAll}
+    {#if isAllRead}
       <a href={view.linkHere({ read: undefined })}>Stop reading the rest</a>
     {:else}
-      <a href={view.linkHere({ read: `${Math.ceil(seconds(view.time))}` })}>Read the whole range</a>
+      <a href={view.linkHere({ read: `${Math.ceil(lengthOf(view.time))}` })}>Read the whole range</a>
     {/if}
   </p>
 {/if}

@@ -2,7 +2,6 @@
 <script lang="ts">
   import type { Snippet } from "svelte";
 
-  import { compile } from "../filter/filter";
   import FilterBox from "../filter/FilterBox.svelte";
   import FilterChips from "../filter/FilterChips.svelte";
   import { view } from "../state/view.svelte";
@@ -13,7 +12,6 @@
   /** `children` follow the title, and `controls` precede the time picker. */
   let { title, children, controls }: { title: string; children?: Snippet; controls?: Snippet } = $props();
   const scope = $derived(pageAt(view.page)?.scope ?? "services");
-  const problems = $derived(compile(view.filter, scope).problems);
   const uses = $derived(pageAt(view.page)?.uses ?? []);
   const hasFilter = $derived(uses.includes("filter"));
 </script>
@@ -33,8 +31,7 @@
     <p class="chips quiet">This page is not limited to {view.selector}.</p>
   {:else if view.selector || (hasFilter && view.filter)}
     <p class="chips">
-      <FilterChips {hasFilter} />
-      {#each problems as problem, at (at)}<span class="warn" role="status">Ignoring {problem}.</span>{/each}
+      <FilterChips scope={hasFilter ? scope : undefined} />
     </p>
   {/if}
 </div>

@@ -12,9 +12,6 @@ const REST_MS_MAX = 60_000;
 /** Faster loads have their rest between two refreshes anyway, and a live tail's would never end. */
 const SLOW_MS = 2_500;
 
-/** Counted figures end with the newest 10-second window that is stored, which was this long ago. */
-const DELAY_SECONDS = { least: 7, most: 17 };
-
 class Clock {
   /** Incremented on each auto-refresh; resources that read it refetch. */
   tick = $state(0);
@@ -66,16 +63,6 @@ class Clock {
   /** The node's current time, in Unix seconds. */
   now(): number {
     return Date.now() / 1000 + this.#aheadSeconds;
-  }
-
-  /**
-   * The part of a range with complete data, given that agents report with a delay, and `until` when it may
-   * have any. Call this before querying, so that it matches the range of the result.
-   */
-  settled(time: Time): { from: number; to: number; until: number } {
-    const { from, to } = this.range(time);
-    const before = (seconds: number) => Math.min(to, this.now() - seconds);
-    return { from, to: before(DELAY_SECONDS.most), until: before(DELAY_SECONDS.least) };
   }
 
   /** Resolves a time range to absolute timestamps. */

@@ -3,7 +3,7 @@
  * order. A copied URL reproduces the view.
  */
 
-import { parseFilter, term } from "../filter/filter";
+import { term, withoutTerm } from "../filter/filter";
 import { BASE } from "./base";
 import { changed, readTime, SELECTOR_TAGS, timeParameters, type Time } from "./url";
 
@@ -21,15 +21,14 @@ class View {
   readonly #timeText = $derived(JSON.stringify(readTime(this.#url.searchParams)));
   /** Stays the same object while other parameters change, so that they cause no refetch. */
   readonly time = $derived(JSON.parse(this.#timeText) as Time);
-  /** The selected environment and namespace, as a filter. */
-  readonly selector = $derived(
-    SELECTOR_TAGS.filter((tag) => this.get(tag))
-      .map((tag) => term(tag, this.get(tag)))
-      .join(" "),
+  readonly #selectorTerms = $derived(
+    SELECTOR_TAGS.filter((tag) => this.get(tag)).map((tag) => term(tag, this.get(tag))),
   );
+  /** The selected environment and namespace, as a filter. */
+  readonly selector = $derived(this.#selectorTerms.join(" "));
   /** What the filter box shows. */
   readonly typedFilter = $derived(this.get("filter"));
-  /** What queries are limited to; see filter/filter.ts. Links omit the selector's part of it. */
+  /** What queries are limited to. Links omit the selector's part of it. */
   readonly filter = $derived(`${this.selector} ${this.typedFilter}`.trim());
 
   /** Scroll position to restore after Back or Forward; 0 for a new page. */
@@ -79,9 +78,10 @@ class View {
 
   #changed(parameters: URLSearchParams, changes: Changes): URLSearchParams {
     if (!this.selector || !changes.filter) return changed(parameters, changes);
-    const texts = (filter: string) => parseFilter(filter).map(({ text }) => text);
-    const typed = texts(changes.filter).filter((text) => !texts(this.selector).includes(text));
-    return changed(parameters, { ...changes, filter: typed.join(" ") });
+    return changed(parameters, {
+      ...changes,
+      filter: this.#selectorTerms.reduce(withoutTerm, changes.filter),
+    });
   }
 
   #open(url: URL, replace: boolean) {

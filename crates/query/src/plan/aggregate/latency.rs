@@ -3,10 +3,10 @@
 
 use metaflow_schema::metrics::Source;
 
+use super::Aggregates;
 use crate::{
-    Error, Position,
+    error::{Error, Position},
     plan::{
-        Planner,
         metric::{Histogram, Samples, TableMetric, counted, plain, positive},
         value::number,
     },
@@ -19,9 +19,9 @@ const ROW_LIMITS_MAX: usize = 10;
 /// Where a level lies exactly between two values, this selects the higher one, as `quantileExact` does.
 const LEVEL_MARGIN: f64 = 1e-12;
 
-impl Planner<'_> {
+impl Aggregates<'_> {
     pub(super) fn percentile(&mut self, metric: TableMetric, level: f64) -> Sql {
-        let histogram = metric.histogram().and_then(|it| Some((it, metric.maximum(&mut self.registry)?)));
+        let histogram = metric.histogram().and_then(|it| Some((it, metric.maximum(self.registry)?)));
         let Some((Histogram { latencies, counts, all }, maximum)) = histogram else {
             let (quantile, level) = match metric.metric.source {
                 Source::Latency { .. } => ("quantileTDigestWeighted", level),
@@ -42,7 +42,7 @@ impl Planner<'_> {
     }
 
     pub(super) fn minimum(&mut self, metric: TableMetric) -> Sql {
-        let histogram = metric.histogram().and_then(|it| Some((it, metric.maximum(&mut self.registry)?)));
+        let histogram = metric.histogram().and_then(|it| Some((it, metric.maximum(self.registry)?)));
         let Some((Histogram { latencies, all, .. }, maximum)) = histogram else {
             return self.sampled("min", "", vec![], metric);
         };
@@ -144,7 +144,7 @@ impl Planner<'_> {
             ExprKind::Aggregate(function, _) => matches!(**function, Function::CountUpTo { .. }),
             _ => false,
         };
-        let Selection { columns, group_by, .. } = self.selection;
+        let Selection { columns, group_by, .. } = self.context.selection;
         group_by.len() <= 1 && columns.iter().filter(is_count).count() > ROW_LIMITS_MAX
     }
 
@@ -156,7 +156,7 @@ impl Planner<'_> {
         threshold: f64,
     ) -> Result<Output, Error> {
         let limits = [threshold, 4.0 * threshold].map(Sql::Float);
-        let counts = match (metric.histogram(), metric.samples(&mut self.registry)) {
+        let counts = match (metric.histogram(), metric.samples(self.registry)) {
             (Some(Histogram { latencies, counts, all }), _) => {
                 let [satisfied, tolerated] = limits.map(|limit| sum_up_to(&latencies, &counts, limit));
                 [satisfied, tolerated, all].map(|count| plain("sum", vec![count]))

@@ -6,11 +6,12 @@
 
 use metaflow_schema::{catalog::TagValue, enums::Kind};
 
+use super::Aggregates;
 use crate::{
-    Error,
+    error::Error,
     plan::{
-        Planner,
         attribute::{self, Attribute},
+        keys,
         metric::{positive, row_value, weight},
         tag,
     },
@@ -66,22 +67,24 @@ impl Operands {
     }
 }
 
-impl Planner<'_> {
+impl Aggregates<'_> {
     pub(super) fn dimension(&self, name: &Name, by_name: bool) -> Result<Dimension, Error> {
-        if tag::find(self.family, &name.text, name.position)?.is_none()
-            && let Some(attribute) = attribute::find(self.family, &name.text, name.position)?
+        if tag::find(self.context.family, &name.text, name.position)?.is_none()
+            && let Some(attribute) = attribute::find(self.context.family, &name.text, name.position)?
         {
             return Ok(Dimension::Attribute(attribute));
         }
-        let value = &self.tag_argument(name)?.displayed().value;
+        let value = &self.context.tag_argument(name)?.displayed().value;
         Ok(if by_name && tag::is_looked_up(value) { Dimension::Named(value) } else { Dimension::Tag(value) })
     }
 
     /// A name rarely has several IDs in one region, which is within the error of an estimate.
     pub(super) fn distinct(&mut self, is_exact: bool, tags: &[Name]) -> Result<Output, Error> {
         let function = if is_exact { "uniqExact" } else { "uniq" };
-        let operands =
-            self.operands(tags, is_exact || self.is_distributed && !self.clock.store.is_one_region)?;
+        let operands = self.operands(
+            tags,
+            is_exact || self.context.is_distributed && !self.context.clock.store.is_one_region,
+        )?;
         let mut arguments = operands.values();
         for (dimension, _) in &operands.dimensions {
             let (Dimension::Tag(value) | Dimension::Named(value)) = dimension else { continue };
@@ -97,13 +100,13 @@ impl Planner<'_> {
 
     pub(super) fn any_value(&mut self, tags: &[Name]) -> Result<Output, Error> {
         // `dictGet`, which would name the result, reads only one shard.
-        let operands = self.operands(tags, self.is_distributed)?;
+        let operands = self.operands(tags, self.context.is_distributed)?;
         let any = self.apply("any", vec![], vec![Sql::Call("tuple", operands.values())], &operands);
         Ok(Output::tag(operands.display(&any)))
     }
 
     pub(super) fn most_frequent(&mut self, tags: &[Name], count: Sql) -> Result<Output, Error> {
-        let operands = self.operands(tags, self.is_distributed)?;
+        let operands = self.operands(tags, self.context.is_distributed)?;
         let value = Sql::Call("tuple", operands.values());
         let weight = match operands.group_rows {
             Some(_) => Some(self.registry.group_total(self.traffic().unwrap_or(Sql::Integer(1)))),
@@ -121,11 +124,11 @@ impl Planner<'_> {
     /// The requests or bytes of a row. In metrics and sampled logs, a busy link may have no more rows than a
     /// quiet one.
     fn traffic(&self) -> Option<Sql> {
-        if self.table.interval.is_none() {
-            return weight(self.family);
+        if self.context.table.interval.is_none() {
+            return weight(self.context.family);
         }
-        let counter = ["request", "byte"].into_iter().find_map(|name| self.family.metric(name))?;
-        Some(row_value(counter, self.family))
+        let counter = ["request", "byte"].into_iter().find_map(|name| self.context.family.metric(name))?;
+        Some(row_value(counter, self.context.family))
     }
 
     fn operands(&mut self, tags: &[Name], by_name: bool) -> Result<Operands, Error> {
@@ -140,7 +143,7 @@ impl Planner<'_> {
                         tag::parts(value).into_iter().map(|part| self.operand(part, of_groups)).collect();
                     match dimension {
                         Dimension::Named(_) => {
-                            vec![tag::displayed_from_keys(value, &parts, &mut self.registry)]
+                            vec![tag::displayed_from_keys(value, &parts, self.registry)]
                         }
                         _ => parts,
                     }
@@ -148,7 +151,7 @@ impl Planner<'_> {
                 Dimension::Attribute(attribute) => {
                     let value = match attribute {
                         Attribute::OfRow(value) => self.operand(value.clone(), of_groups),
-                        Attribute::OfResource(_) => self.attribute(attribute).sql,
+                        Attribute::OfResource(_) => keys::attribute(self.registry, attribute).sql,
                     };
                     exists.push(value.clone().not_equals(Sql::text("")));
                     vec![value]

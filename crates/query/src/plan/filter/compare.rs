@@ -14,9 +14,8 @@ use metaflow_schema::{
 
 use super::text_index;
 use crate::{
-    Error, Position,
     clock::Clock,
-    error::clip,
+    error::{Error, Position, clip},
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
     render::{Sql, attribute_text, has_name, matches_name, may_be_short_lived, possible_kinds, search},
     selection::{Expr, ExprKind, Literal, Operator, Relation},

@@ -3,34 +3,33 @@
 
 use super::{Comparison, Subjects, compare::symbol, has_plain_names};
 use crate::{
-    ColumnKind, Error,
-    plan::{Planner, is_determined_by},
+    column::ColumnKind,
+    error::Error,
+    plan::{is_determined_by, value::Columns},
     render::{Sql, select::Output},
     selection::{Expr, ExprKind, Predicate, Relation},
 };
 
 /// Resolves the operands of `HAVING`.
 struct Groups<'c, 'a> {
-    planner: &'c mut Planner<'a>,
+    columns: &'c mut Columns<'a>,
     /// The grouping keys. A name used in a comparison is added, because ClickHouse cannot tell that the keys
     /// determine it.
     group: &'c mut Vec<Sql>,
 }
 
-impl Planner<'_> {
-    pub(in crate::plan) fn having(
-        &mut self,
-        predicate: &Predicate,
-        group: &mut Vec<Sql>,
-    ) -> Result<Sql, Error> {
-        Groups { planner: self, group }.condition(predicate)
-    }
+pub(in crate::plan) fn plan(
+    columns: &mut Columns<'_>,
+    predicate: &Predicate,
+    group: &mut Vec<Sql>,
+) -> Result<Sql, Error> {
+    Groups { columns, group }.condition(predicate)
 }
 
 impl Groups<'_, '_> {
     /// Compiles `expr` for a group: a metric, or a tag that all the group's rows share.
     fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
-        let value = self.planner.value(expr)?;
+        let value = self.columns.value(expr)?;
         if !is_determined_by(&value.sql, self.group) {
             return Err(Error::at(expr.position, "HAVING expression is not in GROUP BY")
                 .hint("add it to GROUP BY, or filter rows with WHERE instead"));
@@ -61,7 +60,7 @@ impl Groups<'_, '_> {
         relation: &Relation,
         compare: impl Fn(&Comparison<'_>) -> Result<Sql, Error>,
     ) -> Result<Sql, Error> {
-        compare(&Comparison::new(relation, self.planner.clock, self.planner.budget)?)
+        compare(&Comparison::new(relation, self.columns.context.clock, self.columns.context.budget)?)
     }
 }
 

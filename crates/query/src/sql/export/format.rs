@@ -1,6 +1,6 @@
 //! The output formats that an export may have. Those that read schemas or templates from files are left out.
 
-use crate::{Error, error::clip};
+use crate::error::{Error, clip};
 
 const CSV: &str = "text/csv; charset=UTF-8";
 const TSV: &str = "text/tab-separated-values; charset=UTF-8";

@@ -2,7 +2,10 @@
 
 use sqlparser::tokenizer::{Token, TokenWithSpan};
 
-use crate::{Error, QUERY_BYTES_MAX, error::clip, sql::tokens};
+use crate::{
+    error::{Error, clip},
+    sql::{QUERY_BYTES_MAX, tokens},
+};
 
 /// `rest` must have no whitespace.
 pub(super) fn bind(

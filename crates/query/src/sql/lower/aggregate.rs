@@ -12,8 +12,7 @@ use super::{
     function::{Call, invalid_call},
 };
 use crate::{
-    Error, Position,
-    error::clip,
+    error::{Error, Position, clip},
     functions::{self, AGGREGATES, WINDOWS},
     plan::is_text,
     selection::{

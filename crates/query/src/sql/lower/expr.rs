@@ -8,7 +8,7 @@ use sqlparser::ast::{
 
 use super::Lowerer;
 use crate::{
-    Error, Position,
+    error::{Error, Position},
     functions::{Function, SCALARS},
     render::derived::VARIABLES,
     selection::{

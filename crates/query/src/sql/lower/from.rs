@@ -7,8 +7,7 @@ use sqlparser::ast::{self, JoinConstraint, JoinOperator, TableAlias, TableFactor
 
 use super::{Clause, Lowerer, names::Input};
 use crate::{
-    Error, Position,
-    error::clip,
+    error::{Error, Position, clip},
     plan::range,
     relation::{Derived, Join, Query, Source, UNLIMITED},
     selection::{Column, Expr, ExprKind, Literal, Operator, Predicate, Relation, Selection, call::Callee},

@@ -12,8 +12,7 @@ use super::{
     expr::{Term, scalar, values},
 };
 use crate::{
-    Error, Position,
-    error::{clip, nearest},
+    error::{Error, Position, clip, nearest},
     functions::{AGGREGATES, Function, SCALARS, Signature, WINDOWS},
     selection::{Expr, ExprKind, Fill, Literal, Name, Predicate, Scalar, Step, call::Callee},
     sql::{

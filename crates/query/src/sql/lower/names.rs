@@ -10,8 +10,7 @@ use sqlparser::{
 
 use super::{Clause, Lowerer, expr::Term};
 use crate::{
-    Error, Position,
-    error::{clip, nearest},
+    error::{Error, Position, clip, nearest},
     plan::{has_field, star_metrics},
     relation::Query,
     selection::{Expr, ExprKind, call::Callee},

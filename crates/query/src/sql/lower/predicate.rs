@@ -6,7 +6,7 @@ use sqlparser::ast::{self, BinaryOperator, Ident, UnaryOperator};
 
 use super::{Lowerer, expr::Term};
 use crate::{
-    Error, Position,
+    error::{Error, Position},
     selection::{
         Expr, ExprKind, Operator, Predicate, Relation,
         call::{Call, Callee},

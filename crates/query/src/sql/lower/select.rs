@@ -13,8 +13,7 @@ use super::{
     select_all, table,
 };
 use crate::{
-    Error, Position,
-    error::clip,
+    error::{Error, Position, clip},
     relation::{Derived, FillStep, LimitBy, Query, UNLIMITED, WithFill},
     render::derived::COLUMNS_MAX,
     selection::{

@@ -7,7 +7,7 @@
 use metaflow_schema::{catalog::LogicalTable, metrics::Source as MetricSource};
 
 use crate::{
-    Error,
+    error::Error,
     functions::Signature,
     relation::{Derived, Query, UNLIMITED},
     render::derived::COLUMNS_MAX,

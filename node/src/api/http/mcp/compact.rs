@@ -21,6 +21,8 @@ const SPAN_COLUMNS: [(&str, &str); 14] = [
     ("exception", "response_exception"),
 ];
 const START_COLUMN: usize = 5;
+pub(super) const REQUEST_FIELDS: [&str; 8] =
+    ["client", "server", "method", "endpoint", "status", "code", "exception", "duration"];
 
 /// For the APIs of Prometheus, Loki and Tempo.
 pub(super) fn table(body: &mut Value) {
@@ -41,6 +43,20 @@ pub(super) fn sql(body: &mut Value) {
         ("provisional_since", body["provisional_since"].take()),
     ];
     *body = present(fields);
+}
+
+pub(super) fn requests(body: &mut Value) {
+    let cells = |row: &Value| {
+        let fields = row["values"].as_array().into_iter().flatten();
+        Value::from_iter([&row["trace"], &row["time"]].into_iter().chain(fields).cloned())
+    };
+    *body = present([
+        ("columns", ["id", "start_unix_us"].into_iter().chain(REQUEST_FIELDS).collect()),
+        ("values", body["rows"].as_array().into_iter().flatten().map(cells).collect()),
+        ("notes", body["notes"].clone()),
+        ("partial", body["partial"]["message"].clone()),
+        ("counted_until", body["counted_until"].clone()),
+    ]);
 }
 
 /// A row for each span, with its start relative to that of the first.

@@ -1,6 +1,11 @@
 //! The MCP tools: their arguments, the request that each stands for, and what is kept of its response.
 
-use metaflow_api::{endpoints as v1, query::TraceRequest};
+use metaflow_api::{
+    common::PageRequest,
+    endpoints as v1,
+    explore::{ListRequest, RowSelection},
+    query::TraceRequest,
+};
 use metaflow_wire::{ForwardRequest, ForwardResponse};
 use rmcp::model::{self, JsonObject, ToolAnnotations};
 use serde_json::Value;
@@ -11,6 +16,7 @@ use super::compact;
 const RESULT_BYTES_MAX: usize = 100_000;
 /// Healthy services in a diagnosis, which lists the others first.
 const HEALTHY_MAX: usize = 100;
+const SERVICES_MAX: usize = 100;
 const SINCE_DEFAULT: &str = "15m";
 const LIMIT_DEFAULT: &str = "50";
 /// Points per series in a range.
@@ -60,6 +66,38 @@ pub(super) const TOOLS: &[Tool] = &[
                 add_note(body, format!("only {HEALTHY_MAX} of the healthy services are listed"));
             }
             body["findings"].as_array_mut().into_iter().flatten().for_each(remove_charts);
+        },
+    },
+    Tool {
+        name: "services",
+        description: "Lists the 100 busiest services with their request rate per second, errors, latency \
+            percentiles in microseconds and busiest callers.",
+        arguments: &[
+            ("filter", "Terms that must all match, such as: namespace=shop -protocol=dns cart"),
+            SINCE,
+            TIME,
+        ],
+        required: 0,
+        request: |it| {
+            let range = match it.text("time").is_empty() {
+                true => vec![("last", it.seconds.to_string())],
+                false => {
+                    vec![("from", it.end.saturating_sub(it.seconds).to_string()), ("to", it.end.to_string())]
+                }
+            };
+            get(v1::SERVICES.path, &[range, vec![("filter", it.text("filter"))]].concat())
+        },
+        trim: |body| {
+            let mut count = 0;
+            retain(&mut body["services"], |_| {
+                count += 1;
+                count <= SERVICES_MAX
+            });
+            if count > SERVICES_MAX {
+                add_note(body, format!("only {SERVICES_MAX} of {count} services are listed; use filter"));
+            }
+            let services = body["services"].as_array_mut().into_iter().flatten();
+            services.filter_map(Value::as_object_mut).for_each(|service| drop(service.remove("rates")));
         },
     },
     Tool {
@@ -157,6 +195,34 @@ pub(super) const TOOLS: &[Tool] = &[
         trim: compact::table,
     },
     Tool {
+        name: "requests",
+        description: "Lists the newest requests that match a filter, each with the ID that the tool trace \
+            takes. Durations are in microseconds.",
+        arguments: &[
+            ("filter", "Terms that must all match, such as: server=cart code=5xx duration>1s"),
+            SINCE,
+            TIME,
+            LIMIT,
+        ],
+        required: 0,
+        request: |it| {
+            let page = PageRequest {
+                from: Some(it.end.saturating_sub(it.seconds)),
+                to: Some(it.end.saturating_add(1)),
+                filter: it.text("filter"),
+                ..PageRequest::default()
+            };
+            let list = ListRequest {
+                selection: RowSelection { page, ..RowSelection::default() },
+                fields: compact::REQUEST_FIELDS.map(str::to_owned).into(),
+                limit: it.text(LIMIT.0).parse().or_else(|_| LIMIT_DEFAULT.parse()).ok(),
+                ..ListRequest::default()
+            };
+            post(v1::EXPLORE_ROWS.path, &list)
+        },
+        trim: compact::requests,
+    },
+    Tool {
         name: "search_traces",
         description: "Finds traces by TraceQL. Example: {resource.service.name=\"cart\" && duration > 1s}",
         arguments: &[("query", "The TraceQL query"), SINCE, TIME, LIMIT],
@@ -177,13 +243,7 @@ pub(super) const TOOLS: &[Tool] = &[
             let start = (!it.text("since").is_empty()).then(|| it.end.saturating_sub(it.seconds));
             let (time_start, time_end) = (start.map(u64::from), Some(it.end.into()));
             let body = TraceRequest { id: it.text("id"), trace_id: String::new(), time_start, time_end };
-            ForwardRequest {
-                method: "POST".to_owned(),
-                path: v1::TRACE.path.to_owned(),
-                content_type: "application/json".to_owned(),
-                body: serde_json::to_vec(&body).expect("it has only strings and numbers"),
-                ..ForwardRequest::default()
-            }
+            post(v1::TRACE.path, &body)
         },
         trim: compact::trace,
     },
@@ -252,7 +312,8 @@ impl Tool {
             let advice = body["partial"]["message"].as_str().unwrap_or("since widens it");
             return Err(format!("no trace has this ID in the time range; {advice}"));
         }
-        let is_list = body["traces"].is_array() || body["data"]["resultType"] == "streams";
+        let is_list =
+            body["traces"].is_array() || body["rows"].is_array() || body["data"]["resultType"] == "streams";
         (self.trim)(&mut body);
         let limit = Arguments { values, end: 0, seconds: 0 }.text_or(LIMIT.0, LIMIT_DEFAULT);
         if is_list && body["values"].as_array().map(Vec::len) == limit.parse().ok() {
@@ -307,6 +368,16 @@ fn get(path: &str, parameters: &[(&str, String)]) -> ForwardRequest {
     query.extend_pairs(parameters.iter().filter(|(_, value)| !value.is_empty()));
     let path = format!("{path}?{}", query.finish());
     ForwardRequest { method: "GET".to_owned(), path, ..ForwardRequest::default() }
+}
+
+fn post(path: &str, body: &impl serde::Serialize) -> ForwardRequest {
+    ForwardRequest {
+        method: "POST".to_owned(),
+        path: path.to_owned(),
+        content_type: "application/json".to_owned(),
+        body: serde_json::to_vec(body).expect("it has only strings and numbers"),
+        ..ForwardRequest::default()
+    }
 }
 
 fn sql(statement: String) -> ForwardRequest {

@@ -244,7 +244,7 @@ pub(crate) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
     if ADMIN_READS.iter().any(|prefix| path.starts_with(prefix)) {
         return Some(Scope::Admin);
     }
-    let mut prefixes = [crate::api::http::compat::prometheus::PREFIX]
+    let mut prefixes = [crate::api::http::compat::prometheus::PREFIX, metaflow_api::explore::PREFIX]
         .into_iter()
         .chain(crate::api::http::compat::loki::PREFIXES);
     let is_query = READ_ONLY_POSTS.contains(&path) || prefixes.any(|prefix| path.starts_with(prefix));
@@ -392,6 +392,7 @@ mod tests {
             (Method::GET, "/v1/query", Some(Scope::Read)),
             (Method::POST, "/v1/query/", Some(Scope::Read)),
             (Method::POST, "/v1/tail", Some(Scope::Read)),
+            (Method::POST, "/v1/explore/rows", Some(Scope::Read)),
             (Method::POST, "/v1/profile/ProfileTracing", Some(Scope::Read)),
             (Method::POST, "/prometheus/api/v1/query_range", Some(Scope::Read)),
             (Method::DELETE, "/prometheus/api/v1/series", Some(Scope::Admin)),

@@ -9,7 +9,11 @@ use axum::{
     response::Response,
     routing::post,
 };
-use metaflow_actors::store::{Erasable, Error, Store};
+use metaflow_actors::store::{
+    Erasable, Error, Store,
+    deletion::{check_deletion, count_matches, delete_rows},
+    erasure::{erase, find_erasable, values_of},
+};
 use metaflow_api::stores::{DeleteRows, Deleted, TAG_VALUES};
 use metaflow_api::{OptStatus, endpoints as v1};
 use metaflow_diagnosis::erasure;
@@ -48,7 +52,7 @@ async fn delete(
         let quotes = quotes(&fleet, 0..=u32::MAX).await?;
         let values = find(&store, &Erasure::like(&pattern, &quotes)).await?;
         if !dry_run {
-            erase(&store, &fleet, &values).await?;
+            erase_everywhere(&store, &fleet, &values).await?;
             let forgotten = inspect::forget_deleted(&services.inspector, vec![]).await;
             forgotten.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
         }
@@ -68,14 +72,15 @@ async fn delete(
     let deletion = Deletion::compile(&signal, filter.as_deref(), start..end, &request);
     let deletion = deletion.map_err(|error| invalid(&error.to_string()))?;
     let unstored = store_accepted(&services).await?;
-    let matches = store.count_matches(&deletion).await;
+    let matches = count_matches(&store, &deletion).await;
     let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
     let quotes = quotes(&fleet, start..=end.saturating_add(QUOTED_SECONDS)).await?;
     let erasure = (matches > 0).then(|| Erasure::of_rows(&deletion, &(start..end), &quotes));
     let values = find(&store, &erasure.unwrap_or_default()).await?;
     // Even without matches, because the server that was counted may be the one that an earlier attempt
     // reached.
-    let result = if dry_run { store.check_deletion(&deletion) } else { store.delete_rows(&deletion).await };
+    let result =
+        if dry_run { check_deletion(&store, &deletion) } else { delete_rows(&store, &deletion).await };
     result.map_err(|error| match error {
         Error::Setup(reason) => {
             failure(StatusCode::CONFLICT, OptStatus::Unsafe, &format!("nothing was deleted: {reason}"))
@@ -90,7 +95,7 @@ async fn delete(
         note += &format!("; {count} tag values that nothing else has, such as endpoints, {verb} erased");
     }
     if !dry_run {
-        erase(&store, &fleet, &values).await?;
+        erase_everywhere(&store, &fleet, &values).await?;
         let tables = deletion.targets.iter().map(|target| target.table.number).collect();
         let missed = inspect::forget_deleted(&services.inspector, tables).await;
         let missed = missed.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
@@ -126,16 +131,18 @@ async fn quotes(fleet: &Fleet, time: RangeInclusive<u32>) -> Result<Vec<String>,
 }
 
 async fn find(store: &Store, erasure: &Erasure) -> Result<Erasable, Response> {
-    store.find_erasable(erasure).await.map_err(|error| server_error(&format!("nothing was deleted: {error}")))
+    find_erasable(store, erasure)
+        .await
+        .map_err(|error| server_error(&format!("nothing was deleted: {error}")))
 }
 
 /// The nodes come first, so that none writes a value to the store again.
-async fn erase(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Response> {
+async fn erase_everywhere(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Response> {
     if values.count() == 0 {
         return Ok(());
     }
-    let erase = async {
-        let names = [store.values_of(&values.ids).await?, values.quotes.clone()].concat();
+    let erased = async {
+        let names = [values_of(store, &values.ids).await?, values.quotes.clone()].concat();
         let edited = History::of(fleet).run(move |history| history.erase(names)).await;
         fleet.peers.broadcast(edited.map_err(anyhow::Error::msg)?).await;
         let (dictionary, ids) = (fleet.dictionary.clone(), values.ids.clone());
@@ -146,9 +153,9 @@ async fn erase(store: &Store, fleet: &Fleet, values: &Erasable) -> Result<(), Re
         };
         // A node that does not respond gets the records when it is back.
         fleet.peers.broadcast(tokio::task::spawn_blocking(forget).await??).await;
-        anyhow::Ok(store.erase(values).await?)
+        anyhow::Ok(erase(store, values).await?)
     };
-    erase.await.map_err(|error| {
+    erased.await.map_err(|error| {
         server_error(&format!(
             "some tag values may remain; run `ctl delete {TAG_VALUES}` for them: {error:#}"
         ))

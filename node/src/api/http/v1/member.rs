@@ -12,7 +12,10 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use metaflow_actors::{metadata::dictionary::NodeId, store::Store};
+use metaflow_actors::{
+    metadata::dictionary::NodeId,
+    store::{Store, removals::record_removals},
+};
 use metaflow_api::OptStatus;
 use metaflow_api::agents::MissingNode;
 use metaflow_api::cluster::{MemberOptions, Removed};
@@ -175,7 +178,7 @@ async fn decide(
     let written = written.map_err(|error| server_error(&error.to_string()))?;
     let written = written.map_err(|error| server_error(&error.to_string()))?;
     let known = removals::apply(&records.settings().borrow(), store, &cluster.membership);
-    let (missing, recorded) = tokio::join!(fleet.peers.broadcast(written), store.record_removals(&known));
+    let (missing, recorded) = tokio::join!(fleet.peers.broadcast(written), record_removals(store, &known));
     for member in cluster.view().live().filter(|member| member.node_id != node_id) {
         let name = member.metadata.name.clone();
         match missing.iter().find(|it| it.node_id == member.node_id) {

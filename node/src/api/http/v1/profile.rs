@@ -13,7 +13,9 @@ use metaflow_actors::querier::flame::{FlameGraph, FlameQuery, FunctionTime};
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Profile, ProfileRequest, Success, Table};
+use metaflow_query::filter::{Filter, Scope};
 
+use super::diagnosis::refuse;
 use crate::api::http::{Services, api, caveats::Caveats};
 use crate::clock;
 
@@ -60,7 +62,13 @@ async fn folded(State(services): State<Services>, Query(request): Query<ProfileR
 }
 
 async fn find(services: &Services, request: ProfileRequest) -> Result<(FlameGraph, Caveats), Response> {
-    let ProfileRequest { app_service, profile_event_type, tag_filter, time_start, time_end } = request;
+    let ProfileRequest { app_service, profile_event_type, tag_filter, filter, time_start, time_end } =
+        request;
+    let filter = Filter::from_parameters(&filter, false, Scope::Services);
+    let mut conditions = filter.map_err(|error| refuse(services, &error.to_string()))?.conditions();
+    // Alone, it keeps its positions in errors.
+    let own = if conditions.is_empty() { tag_filter.clone() } else { format!("({tag_filter}\n)") };
+    conditions.extend((!tag_filter.trim().is_empty()).then_some(own));
     let now = clock::seconds();
     let to = time_end.unwrap_or_else(|| u64::from(now) + 1);
     let event_type =
@@ -68,7 +76,7 @@ async fn find(services: &Services, request: ProfileRequest) -> Result<(FlameGrap
     let query = FlameQuery {
         process: app_service,
         event_type,
-        filter: tag_filter,
+        filter: conditions.join(" AND "),
         from: time_start.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS)),
         to,
     };

@@ -1,7 +1,5 @@
 //! The endpoint behind `metaflow top`: recent statistics of the active services.
 
-use std::collections::BTreeSet;
-
 use axum::{
     Router,
     extract::{Query, State, rejection::QueryRejection},
@@ -10,10 +8,14 @@ use axum::{
     routing::get,
 };
 use metaflow_actors::{
-    querier::{Querier, top::Top},
+    querier::{
+        Querier,
+        pages::top::{self, Top},
+    },
     store::Store,
 };
 use metaflow_api::OptStatus;
+use metaflow_api::common::Caveats;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{TopRequest, TopResponse};
 
@@ -21,17 +23,15 @@ use crate::api::http::{Services, api};
 use crate::clock;
 
 pub(crate) fn routes() -> Router<Services> {
-    Router::new().route(v1::TOP.path, get(top))
+    Router::new().route(v1::TOP.path, get(respond))
 }
 
-async fn top(
+async fn respond(
     State(services): State<Services>,
     request: Result<Query<TopRequest>, QueryRejection>,
 ) -> Response {
-    let (seconds, until) = match request {
-        Ok(Query(TopRequest { seconds, until })) if (1..=TopRequest::SECONDS_MAX).contains(&seconds) => {
-            (seconds, until)
-        }
+    let request = match request {
+        Ok(Query(request)) if (1..=TopRequest::SECONDS_MAX).contains(&request.seconds) => request,
         _ => {
             services.metrics.refused_request();
             let text = format!(
@@ -41,13 +41,14 @@ async fn top(
             return api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, &text);
         }
     };
-    let run = async |querier: Querier<Store>| Box::pin(querier.top(seconds, until, clock::seconds())).await;
+    let run = async |querier: Querier<Store>| Box::pin(top::read(&querier, &request, clock::seconds())).await;
     match api::with_caveats(&services, api::refused, run).await {
-        Ok((Top { services, seconds, notes }, caveats)) => {
-            let mut warnings = BTreeSet::from_iter(notes.into_iter().chain(caveats.delays()));
-            warnings.extend(caveats.warnings);
-            let warning = Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty());
-            api::json(StatusCode::OK, &TopResponse { seconds, services, warning, partial: caveats.partial })
+        Ok((Top { services, seconds, until, notes }, caveats)) => {
+            let Caveats { notes, partial, provisional_since, counted_until: _ } = caveats.into_api(notes);
+            let warning = (!notes.is_empty()).then(|| notes.join("; "));
+            let counted_until = Some(until);
+            let top = TopResponse { seconds, counted_until, provisional_since, services, warning, partial };
+            api::json(StatusCode::OK, &top)
         }
         Err(response) => response,
     }

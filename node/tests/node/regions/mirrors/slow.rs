@@ -189,7 +189,8 @@ async fn servers_are_added_replaced_and_drained_while_rows_arrive() {
 
 #[tokio::test]
 async fn a_server_that_is_added_gets_the_rollups_that_the_default_retention_would_discard() {
-    let mut shard = Shard::start_with(1, "[retention]\nminute_metrics = \"90d\"\n").await;
+    let mut shard =
+        Shard::start_with(1, "[retention]\nraw_minute_metrics = \"90d\"\nminute_metrics = \"90d\"\n").await;
     let (table, minute) = ("flow_metrics.`application_map.1m`", (now() - 40 * 86_400) / 60 * 60);
     let definition = format!("SHOW CREATE TABLE {table}");
     until("the retention", async || shard.execute(0, &definition).await.contains("Day(90)")).await;

@@ -42,5 +42,5 @@ async fn a_request_that_both_regions_counted_during_a_partition_counts_once_afte
     );
     reads_rollups(&us, &edges).await;
     assert_eq!(complete(&us, &edges).await, json!([["frontend", "backend", 3]]));
-    assert!(eu.check("rollups").await.contains("all closed minutes"));
+    assert!(eu.check("rollups").await.contains("the rollups end"));
 }

@@ -3,6 +3,7 @@
 //! Every series of `m` has a twin in `raw` that is one second later. Steps that are shifted likewise see the
 //! same samples, but are not aligned to summaries.
 
+use metaflow_actors::store::rollup::summarize_samples;
 use metaflow_actors::store::{self, Servers};
 use metaflow_schema::{retention::Retention, tables::telemetry::STALE_MARKER_BITS};
 
@@ -44,7 +45,7 @@ impl Fixture {
     async fn summarize(&self) {
         until("the summaries", async || {
             for store in &self.stores {
-                while store.summarize_samples(now() as u32, Retention::default()).await.unwrap() {}
+                while summarize_samples(store, now() as u32, Retention::default()).await.unwrap() {}
             }
             self.query("m", 0, SPAN, 300).await.1
         })

@@ -1,0 +1,182 @@
+//! The rollup job's handle on the store.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture};
+use metaflow_counting::store::{Decode, Reach, Rewrite, Shards};
+use metaflow_schema::Table;
+use tokio::time::timeout;
+
+use super::{open, view};
+use crate::store::{
+    Error, Store, Topology,
+    client::{COMPUTED_INSERT_SETTINGS, timed_out},
+    gaps::Part,
+    mirror,
+    regions::{self, MissingShards, Shard},
+    remote::distributed_settings,
+    repair::copy,
+};
+
+/// Limit on one statement.
+pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Beyond this much memory, ClickHouse aggregates and sorts on disk.
+const MEMORY_BYTES: u64 = 256 << 20;
+/// After this many, other tasks get a turn.
+const ROWS_PER_YIELD: usize = 1_024;
+
+pub(super) struct Session {
+    store: Store,
+    /// Runs the statements.
+    server: Store,
+    missing: MissingShards,
+}
+
+impl Session {
+    /// Each statement chooses its server.
+    pub(super) fn reading(store: &Store) -> Self {
+        Self { store: store.clone(), server: store.clone(), missing: MissingShards::default() }
+    }
+
+    /// All statements go to one complete server.
+    pub(super) fn writing(store: &Store) -> Result<Self, Error> {
+        let session = Self { server: store.complete_server()?, ..Self::reading(store) };
+        let topology = store.topology();
+        session
+            .missing
+            .extend(topology.route(&topology.region_shards(), session.server.pinned.as_ref()).missing);
+        Ok(session)
+    }
+
+    async fn visit_shards<T: Decode>(
+        &self,
+        sql: &str,
+        visit: &mut (dyn FnMut(T) + Send),
+    ) -> Result<(), Error> {
+        let mut rows = regions::rows_of_shards::<T>(&self.server, sql, &limits(), &self.missing).await?;
+        let mut count = 0_usize;
+        while let Some(row) = rows.try_next().await? {
+            visit(row);
+            count += 1;
+            if count.is_multiple_of(ROWS_PER_YIELD) {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl metaflow_counting::store::Store for Session {
+    fn shards(&self) -> Shards {
+        let topology = self.store.topology();
+        let all = topology.shards();
+        let missed = self.missing.names();
+        let is_missed = |shard: &Shard| missed.contains(&shard.to_string());
+        Shards {
+            total: all.len(),
+            unreachable: topology.missing_shards().len(),
+            missed: missed.len(),
+            has_missed_own: topology.region_shards().iter().any(is_missed),
+            regions_read: all.iter().filter(|shard| shard.is_first() && !is_missed(shard)).count(),
+        }
+    }
+
+    fn read<'a, T: Decode>(
+        &'a self,
+        reach: Reach,
+        sql: &'a str,
+        visit: &'a mut (dyn FnMut(T) + Send),
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async move {
+            match reach {
+                Reach::Server => self.server.select::<T>(sql).await?.into_iter().for_each(visit),
+                Reach::Shards => {
+                    let visited = timeout(STATEMENT_TIMEOUT, self.visit_shards(sql, visit)).await;
+                    visited.map_err(|_| timed_out(STATEMENT_TIMEOUT))??;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn execute<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
+        insert_selected(&self.server, sql).err_into().boxed()
+    }
+
+    fn across_shards(&self) -> Rewrite {
+        Box::new(regions::across_shards(&self.server, &self.missing))
+    }
+
+    fn across_region(&self) -> Rewrite {
+        Box::new(regions::across(&self.server, &self.server.topology().region_shards(), &self.missing))
+    }
+
+    fn insert<'a>(&'a self, table: &'static Table, lines: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
+        self.server.insert_lines(table, lines).err_into().boxed()
+    }
+
+    fn insert_mirrored<'a>(
+        &'a self,
+        table: &'static Table,
+        lines: &'a str,
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        let insert = move |server: Store| async move { server.insert_lines(table, lines).await };
+        mirror::mirrored(&self.store, Part::Rollups.into(), insert).err_into().boxed()
+    }
+
+    fn share_generations(&self) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            let is_replicated = self.store.topology().internal_replication;
+            let Some(from) = self.server.pinned.as_ref().filter(|_| !is_replicated) else { return Ok(()) };
+            let copy = |server: Store| async move { copy::copy_rollups(&server, from, false).await };
+            Ok(mirror::mirrored_from(&self.store, from, Part::Rollups.into(), copy).await?)
+        })
+    }
+
+    fn replicas(&self) -> Vec<Self> {
+        self.store.replicas().iter().map(Self::reading).collect()
+    }
+
+    fn outdate_view(&self) {
+        view::outdate_view(&self.store);
+    }
+
+    fn outdate_open_minutes(&self) {
+        open::outdate_open_minutes(&self.store);
+    }
+}
+
+/// Runs a long statement that changes rows, such as an `INSERT` that selects them.
+pub(super) async fn insert_selected(store: &Store, sql: &str) -> Result<(), Error> {
+    let mut settings = limits();
+    settings.extend(COMPUTED_INSERT_SETTINGS.map(|(name, value)| (name, value.to_owned())));
+    settings.push(("query_id", store.query_id()));
+    if store.is_distributed() {
+        settings.extend(distributed_settings());
+    }
+    // ClickHouse would wait minutes for a server of another shard that hangs.
+    let (topology, mut updates) = (store.topology(), store.shared.topology.subscribe());
+    let mut others = topology.route(&topology.shards(), store.pinned.as_ref()).servers;
+    others.retain(|url| !topology.own_urls().contains(url));
+    let has_lost = |now: &Arc<Topology>| others.iter().any(|url| !now.is_reachable(url));
+    tokio::select! {
+        result = store.execute_within(sql, &settings, STATEMENT_TIMEOUT) => result.map(drop),
+        () = updates.wait_for(has_lost).map(drop) => {
+            Err(Error::Unknown("a server of another shard has stopped responding".to_owned()))
+        }
+    }
+}
+
+pub(super) fn limits() -> Vec<(&'static str, String)> {
+    vec![
+        ("max_execution_time", STATEMENT_TIMEOUT.as_secs().to_string()),
+        // Statements list links and services.
+        ("max_query_size", (4 << 20).to_string()),
+        ("max_bytes_before_external_group_by", MEMORY_BYTES.to_string()),
+        ("max_bytes_before_external_sort", MEMORY_BYTES.to_string()),
+        ("wait_end_of_query", "1".to_owned()),
+        // Otherwise ClickHouse buffers every result in a file.
+        ("buffer_size", (1 << 20).to_string()),
+        ("output_format_parallel_formatting", "0".to_owned()),
+    ]
+}
