@@ -16,6 +16,7 @@ mod client;
 pub mod damage;
 pub mod deletion;
 mod deletion_journal;
+pub mod duplicates;
 pub mod erasure;
 mod error;
 pub mod fence;
@@ -55,7 +56,7 @@ use metaflow_counting::{
     view::{Progress, StoreView},
 };
 use metaflow_engine::{regions::Shard, supervisor::Engine};
-use metaflow_schema::{Table, ddl::SERVER_RECORDS};
+use metaflow_schema::{Rows, Table, ddl::SERVER_RECORDS};
 use tokio::sync::watch;
 
 use crate::runtime::remote_clock::RemoteClock;
@@ -417,6 +418,11 @@ impl Store {
         missing: &'a regions::MissingShards,
     ) -> impl futures::Stream<Item = Result<Bytes, Error>> + Send + 'a {
         regions::query_shards(self, sql, settings, missing)
+    }
+
+    /// Outdates the views and rollups that these rows belong to.
+    fn record_insert(&self, rows: &Rows) {
+        rollup::record_insert(self, rows);
     }
 
     /// The view as it was last read, without a request. It has the default retention.

@@ -3,6 +3,7 @@
 //!
 //! Every node does all of it. The steps are idempotent (see `metaflow_actors::store`), so there is no leader.
 
+mod duplicates;
 pub(crate) mod erasures;
 mod rollups;
 mod summaries;
@@ -68,6 +69,7 @@ pub(crate) enum Step {
     OpenMinutes,
     Space,
     Summaries,
+    Duplicates,
 }
 
 /// The partitions of a table that were dropped before they expired.
@@ -88,7 +90,7 @@ impl Maintenance {
         this
     }
 
-    /// Applies the retention and frees space until aborted.
+    /// Applies the retention, frees space and removes duplicates until aborted.
     pub(crate) async fn run(self) {
         let space = async {
             if self.config.keep_free.0 == 0 {
@@ -108,7 +110,7 @@ impl Maintenance {
                 self.apply_retention(started.elapsed() >= ABSENCE_UPTIME).await;
             }
         };
-        tokio::join!(space, tables);
+        tokio::join!(space, tables, self.remove_duplicates());
     }
 
     pub(crate) fn status(&self) -> Status {

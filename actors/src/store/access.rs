@@ -9,7 +9,7 @@ use std::{
 
 use metaflow_schema::{Rows, Table};
 
-use super::{Error, Extent, FencingToken, Insert, Pushes, Store, fence, mirror, pushes, rollup};
+use super::{Error, Extent, FencingToken, Insert, Pushes, Store, fence, mirror, pushes};
 use crate::runtime::rows::BatchId;
 
 /// How often to check whether inserts have ended; most take less than this.
@@ -122,7 +122,7 @@ impl StoreAccess for Store {
         let (write, extent) = (&write, Extent::of_rows(rows));
         let result =
             mirror::mirrored(self, extent, |server| async move { Ok(write(Some(server)).await) }).await;
-        rollup::record_insert(self, rows);
+        self.record_insert(rows);
         result
     }
 

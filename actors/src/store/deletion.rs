@@ -45,18 +45,25 @@ pub fn check_deletion(store: &Store, deletion: &Deletion) -> Result<(), Error> {
 
 /// After [`Error::Setup`], nothing has been deleted.
 pub async fn delete_rows(store: &Store, deletion: &Deletion) -> Result<(), Error> {
-    let (servers, id) =
-        (all_servers(store, &deletion.keys)?, crate::metadata::placement::string_hash(0, store.query_id()));
+    delete_on(store, &all_servers(store, &deletion.keys)?, &deletion.targets).await
+}
+
+/// Deletes from all servers of some shards, each of which comes with its query for the keys.
+pub(super) async fn delete_on(
+    store: &Store,
+    servers: &[(Store, String)],
+    targets: &[Target],
+) -> Result<(), Error> {
+    let id = crate::metadata::placement::string_hash(0, store.query_id());
     // A live series has the key of its deleted samples, and would never stay empty.
     let is_old = within(&(0..store.seconds().await? + 1));
     // Each server has its keys before any has lost the rows that they are read from.
-    for (server, keys) in &servers {
+    for (server, keys) in servers {
         let sql = format!("INSERT INTO {DELETED_KEYS} (deletion, key) SELECT {id}, * FROM ({keys})");
         let found = server.client().execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await;
         found.map_err(|error| Error::Setup(format!("failed to find the rows: {error}")))?;
     }
-    let rows: Vec<_> =
-        deletion.targets.iter().map(|target| (qualified(target.table), keyed(target, id))).collect();
+    let rows: Vec<_> = targets.iter().map(|target| (qualified(target.table), keyed(target, id))).collect();
     let mut pending: Vec<_> =
         servers.iter().flat_map(|(server, _)| rows.iter().map(move |rows| (server, rows))).collect();
     let all = pending.clone();
@@ -70,25 +77,26 @@ pub async fn delete_rows(store: &Store, deletion: &Deletion) -> Result<(), Error
             server.client().execute_within(&sql, &settings, STATEMENT_TIMEOUT).await?;
         }
         if servers.len() == 1 {
-            return record(&servers, id, &statements).await;
+            return record(servers, id, &statements).await;
         }
-        wait_for_repairs(store).await?;
+        wait_for_repairs(store, servers).await?;
         for &(server, rows @ (table, condition)) in &all {
             let sql = format!("SELECT 1 FROM {table} WHERE {condition} AND {is_old} LIMIT 1");
             let found = server.client().select_within::<u8>(&sql, &[], STATEMENT_TIMEOUT).await?;
             pending.extend((!found.is_empty()).then_some((server, rows)));
         }
         if pending.is_empty() {
-            return record(&servers, id, &statements).await;
+            return record(servers, id, &statements).await;
         }
     }
     Err(Error::Unfinished("matching rows keep arriving".to_owned()))
 }
 
 /// A running repair may have read rows before they were deleted.
-async fn wait_for_repairs(store: &Store) -> Result<(), Error> {
+async fn wait_for_repairs(store: &Store, servers: &[(Store, String)]) -> Result<(), Error> {
     let mut updates = store.shared.topology.subscribe();
-    let complete = updates.wait_for(|now| now.serving().all(|(url, _)| now.is_complete(url)));
+    let urls = Vec::from_iter(servers.iter().filter_map(|(server, _)| server.pinned.clone()));
+    let complete = updates.wait_for(|now| urls.iter().all(|url| now.is_complete(url)));
     let waited = timeout(REPAIR_TIMEOUT, complete.map(drop)).await;
     waited.map_err(|_| Error::Unfinished("a server is behind".to_owned()))
 }

@@ -11,7 +11,7 @@ use metaflow_engine::regions::Shard;
 use metaflow_query::rollup::table_name;
 use metaflow_schema::{
     TABLES, Table,
-    ddl::ID_RANGES,
+    ddl::{self, ID_RANGES},
     tables::{DICTIONARY, SERIES},
 };
 use tokio::time::{Instant, timeout};
@@ -91,6 +91,14 @@ pub async fn fingerprint(store: &Store) -> Result<Option<Fingerprint>, Error> {
     // The user may lack the grant, which `doctor` reports.
     let damage = store.select_one(&sql).await.ok();
     Ok(Some(Fingerprint { id, loss, damage }))
+}
+
+/// Where ClickHouse replicates, the number of parts that it has given up because no replica has them. Keeper
+/// holds that count, so it is the same on all replicas.
+pub async fn lost_parts(store: &Store) -> Result<u64, Error> {
+    let databases = ddl::databases().join("', '");
+    let sql = format!("SELECT sum(lost_part_count) FROM system.replicas WHERE database IN ('{databases}')");
+    store.select_one(&sql).await
 }
 
 /// The Unix second at which a node first used this shard's tables, which is now if none has.

@@ -22,13 +22,13 @@ use super::{
 };
 
 /// Rows that were pushed together have consecutive keys, so keys are looked up without these low bits.
-const POSITION_BITS: u32 = 16;
+pub(super) const POSITION_BITS: u32 = 16;
 /// At 16 bytes each, these stay below ClickHouse's limit of 256 KiB for a statement.
 const LOOKUP_KEYS_MAX: usize = 10_000;
 /// An insert's statement is part of a URL. Of two blocks that overlap, one common key is enough.
 const NAMED_KEYS_MAX: usize = 256;
 /// A retry's times may differ a little, if an agent has corrected them or the receiver has supplied them.
-const MARGIN_SECONDS: u32 = 5;
+pub(super) const MARGIN_SECONDS: u32 = 5;
 /// Beyond this many separate ranges, the time between them is searched too.
 const RANGES_MAX: usize = 32;
 /// Longer than probes take to find that a server is down, after which its mirror is read, or none.
@@ -113,7 +113,8 @@ pub(super) async fn stored_pushes(
     Ok(stored)
 }
 
-/// `None` if no other shard can be read. A shard that fails must not stop the writes to the others.
+/// `None` if no other shard can be read. A shard that fails must not stop the writes to the others, so what it
+/// has is left to `duplicates`.
 async fn rows_of_region(store: &Store, sql: &str) -> Option<Vec<u64>> {
     if store.topology().region_shards().len() == 1 {
         return None;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 pub(super) use history::{Census, DELETIONS_RUN, Partitions};
 pub use history::{Checkpoint, LostRange};
-pub(super) use state::record;
+pub(super) use state::{Comparison, record};
 pub use state::{Debt, Member, Origin, Removal, Removals, RepairProgress, Role, State, StateRow};
 
 /// Every insert is repeated for each, so more than this is a mistake.

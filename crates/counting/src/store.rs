@@ -1,9 +1,12 @@
 //! All that the job needs of a store. No other file of this crate uses the `clickhouse` crate.
 
+use std::ops::Range;
+
 use anyhow::{Context as _, Result};
 pub use clickhouse::Row;
 use futures::future::BoxFuture;
 use metaflow_schema::Table;
+use serde::{Deserialize, Serialize};
 
 /// A row of a result. A struct's fields must have the names and the types of the columns.
 pub trait Decode: clickhouse::RowOwned + clickhouse::RowRead + Send + Unpin {}
@@ -36,9 +39,20 @@ pub struct Shards {
     pub regions_read: usize,
 }
 
+/// Some seconds from which a shard has deleted rows because another shard has them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Deduplicated {
+    pub seconds: Range<u32>,
+    /// When it had done so, in Unix seconds.
+    pub time: u32,
+}
+
 /// A handle on a store for one run of the job. It writes to one server of its region's first shard.
 pub trait Store: Sized + Send + Sync {
     fn shards(&self) -> Shards;
+
+    /// What the shards of all regions have recently reported.
+    fn deduplicated(&self) -> Vec<Deduplicated>;
 
     /// Runs a query, and passes on its rows as they arrive.
     fn read<'a, T: Decode>(

@@ -7,7 +7,10 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -97,6 +100,8 @@ fn read(file: &Path) -> anyhow::Result<Option<Fingerprint>> {
 
 pub(super) struct Reconciler {
     known: Mutex<Option<KnownStore>>,
+    /// The last count of [`health::lost_parts`] that this process has dealt with.
+    lost_parts: AtomicU64,
     store: Store,
     fleet: Fleet,
     intake: Arc<Intake>,
@@ -106,6 +111,7 @@ impl Reconciler {
     pub(super) fn new(known: Option<KnownStore>, store: &Store, fleet: &Fleet, intake: &Arc<Intake>) -> Self {
         Self {
             known: Mutex::new(known),
+            lost_parts: AtomicU64::new(0),
             store: store.clone(),
             fleet: fleet.clone(),
             intake: Arc::clone(intake),
@@ -153,11 +159,30 @@ impl Reconciler {
 
     /// Repairs the store if it needs that. After a failure, the next call tries again.
     async fn check(&self) {
-        if let Some(known) = &mut *self.known.lock().await
-            && let Err(error) = self.try_check(known).await
-        {
+        let checked = match &mut *self.known.lock().await {
+            Some(known) => self.try_check(known).await,
+            None => self.check_replicas().await,
+        };
+        if let Err(error) = checked {
             tracing::warn!(error = format!("{error:#}"), "failed to reconcile the store, retrying");
         }
+    }
+
+    /// ClickHouse repairs a replica by itself, and only counts the parts that all have lost. Those may have
+    /// rows of any time, or tag values.
+    async fn check_replicas(&self) -> anyhow::Result<()> {
+        let parts = health::lost_parts(&self.store).await?;
+        if parts > self.lost_parts.load(Relaxed) {
+            let shard = self.store.topology().own.clone();
+            let cause = format!("all replicas of {shard} have lost {parts} parts");
+            let loss = losses::of_rows(LossKind::Store, &cause, &cause, 0..clock::seconds() + 1);
+            if self.fleet.losses().iter().all(|known| known.id != loss.id) {
+                self.fleet.report_loss(loss).await?;
+            }
+            self.repair().await?;
+        }
+        self.lost_parts.store(parts, Relaxed);
+        Ok(())
     }
 
     async fn try_check(&self, known: &mut KnownStore) -> anyhow::Result<()> {

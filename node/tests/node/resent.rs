@@ -79,10 +79,19 @@ pub(crate) async fn send_first(node: &Node) -> u64 {
 }
 
 pub(crate) async fn check_retries(node: &Node, sent_at: u64) {
+    send_retries(node, sent_at).await;
+    check_counts(node, sent_at).await;
+}
+
+/// Sends some of the same again, beside new items.
+pub(crate) async fn send_retries(node: &Node, sent_at: u64) {
     send_spans(node, sent_at, &[2, 3], 2).await;
     // A retry, a second worker, a new delta and a late one.
     send_deltas(node, sent_at, &[(20, 0.1), (20, 0.3), (10, 0.2), (4_000, 5.0)]).await;
     send_logs(node, sent_at, &["b", "c"]).await;
+}
+
+pub(crate) async fn check_counts(node: &Node, sent_at: u64) {
     check_deltas(node).await;
     let sql = "SELECT Count(row) FROM logs WHERE app_service IN ('a', 'b', 'c') GROUP BY app_service";
     node.expect_rows(sql, json!([[3], [3], [3]])).await;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture};
-use metaflow_counting::store::{Decode, Reach, Rewrite, Shards};
+use metaflow_counting::store::{Decode, Deduplicated, Reach, Rewrite, Shards};
 use metaflow_schema::Table;
 use tokio::time::timeout;
 
@@ -79,6 +79,14 @@ impl metaflow_counting::store::Store for Session {
             has_missed_own: topology.region_shards().iter().any(is_missed),
             regions_read: all.iter().filter(|shard| shard.is_first() && !is_missed(shard)).count(),
         }
+    }
+
+    fn deduplicated(&self) -> Vec<Deduplicated> {
+        let topology = self.store.topology();
+        // A server that is away could not withdraw its report.
+        let servers = topology.serving().map(|(_, server)| server).filter(|server| server.is_reachable());
+        let comparisons = servers.flat_map(|server| &server.state).flat_map(|state| &state.comparison);
+        comparisons.flat_map(|comparison| comparison.deduplicated.clone()).collect()
     }
 
     fn read<'a, T: Decode>(

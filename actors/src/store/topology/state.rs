@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use metaflow_counting::store::Row;
+use metaflow_counting::store::{Deduplicated, Row};
 use metaflow_engine::regions::Shard;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -104,6 +104,16 @@ pub struct RepairProgress {
     pub error: Option<String>,
 }
 
+/// How far a shard has compared its pushed rows with those of the earlier shards. Times are Unix seconds.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(in crate::store) struct Comparison {
+    /// When it last reached the newest rows.
+    pub(in crate::store) time: u32,
+    /// Older rows are not compared again.
+    pub(in crate::store) settled_until: u32,
+    pub(in crate::store) deduplicated: Vec<Deduplicated>,
+}
+
 /// A row of [`SERVER_STATE`](metaflow_schema::ddl::SERVER_STATE).
 #[derive(Debug, Row, Deserialize)]
 pub struct StateRow {
@@ -151,6 +161,8 @@ pub struct State {
     pub(in crate::store) late_rows: BTreeMap<u32, (u64, Option<u32>)>,
     #[serde(skip)]
     pub(in crate::store) removals: Removals,
+    #[serde(skip)]
+    pub(in crate::store) comparison: Option<Comparison>,
     /// The hash of the damaged parts that have been dealt with.
     #[serde(skip)]
     pub(in crate::store) damage: u64,
@@ -177,6 +189,7 @@ impl State {
                 "rollup" => state.rollup_turn = Some((version, json(&value)?)),
                 "late" => drop(state.late_rows.insert(json(&key)?, (version, json(&value)?))),
                 "removal" => drop(state.removals.insert(json(&key)?, json(&value)?)),
+                "comparison" => state.comparison = Some(json(&value)?),
                 "damage" => state.damage = json(&value)?,
                 "delay" => state.delay_seconds = (value == "0").then_some(version),
                 "gaps" => {

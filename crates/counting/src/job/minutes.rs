@@ -212,14 +212,23 @@ impl Minute {
 
     /// Whether the result would differ from the published one, for another reason than lost sources.
     fn replaces(&self, published: &Published, missing_regions: usize) -> bool {
-        let has_shrunk = |table| self.inputs[index(table)] < published.inputs[index(table)];
+        // Deleting duplicates leaves at least one row.
+        let is_deduplicated = |table| {
+            published.has_duplicates
+                && missing_regions <= usize::from(published.missing_regions)
+                && self.inputs[index(table)] > 0
+        };
+        let has_shrunk =
+            |table| self.inputs[index(table)] < published.inputs[index(table)] && !is_deduplicated(table);
         let is_gone = |table| has_shrunk(table) || published.inputs[index(table)] == 0;
         let has_lost = |Rollup { raw_seconds, raw_minutes, .. }: &Rollup| {
             [raw_seconds, raw_minutes].into_iter().any(|it| has_shrunk(it))
                 && [raw_seconds, raw_minutes].into_iter().all(|it| is_gone(it))
         };
         let has_grown = self.inputs.iter().zip(published.inputs).any(|(now, then)| *now > then);
-        let has_grown = has_grown || missing_regions < usize::from(published.missing_regions);
+        let has_grown = has_grown
+            || missing_regions < usize::from(published.missing_regions)
+            || COUNTED_TABLES.into_iter().any(is_deduplicated);
         let is_intact = !COUNTED_TABLES.into_iter().any(has_shrunk);
         !ROLLUPS.iter().any(has_lost) && (has_grown || is_intact && self.digest() != published.digest)
     }

@@ -1,7 +1,7 @@
 //! Finds the minutes to compute, by comparing the tables' row counts with those in the manifest.
 //!
 //! Only more rows make a minute due. Fewer mean that some have expired, or that a shard is unreachable,
-//! which must not change its result.
+//! which must not change its result. The exception are the duplicates that a shard reports to have deleted.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -10,11 +10,11 @@ use metaflow_schema::{rollup::INPUT_TABLES, tables::rollup::MANIFEST};
 use serde::{Deserialize, Deserializer};
 use tokio::time::Instant;
 
-use super::{Inputs, MINUTE, PARTIAL_AGE_SECONDS_MAX, RECENCY};
+use super::{Inputs, MINUTE, PARTIAL_AGE_SECONDS_MAX, RANDOM_BITS, RECENCY};
 use crate::{
     choice::sides::{APART_SECONDS, LATE_SECONDS},
     sql::{start_of_minute, table_name, within},
-    store::{Reach, Row, Store, rows},
+    store::{Deduplicated, Reach, Row, Store, rows},
 };
 
 /// Most late rows are at most this old.
@@ -31,6 +31,8 @@ pub(super) const BATCH_SECONDS_MAX: u32 = 2_700;
 const BATCH_ROWS_MAX: u64 = 20_000_000;
 /// Over a shorter distance, the rows that two batches compare would overlap.
 const BATCH_GAP_SECONDS_MAX: u32 = 600;
+/// How far the clocks of two store servers may differ.
+const SKEW_SECONDS_MAX: u32 = 5;
 
 /// Which minutes are searched.
 #[derive(Debug, Clone, Copy)]
@@ -49,6 +51,9 @@ pub(super) struct Published {
     pub(super) inputs: Inputs,
     pub(super) digest: u64,
     pub(super) missing_regions: u8,
+    /// Whether it may include rows that have been deleted as duplicates.
+    #[serde(skip)]
+    pub(super) has_duplicates: bool,
 }
 
 /// The rows that were computed in an hour or a minute.
@@ -149,6 +154,11 @@ pub(super) async fn due_minutes(store: &impl Store, until: u32, scope: Scope) ->
             due.partial.insert(minute, generation);
         }
     }
+    for Deduplicated { seconds, .. } in store.deduplicated() {
+        let minutes = published(store, &(seconds.start / MINUTE * MINUTE..seconds.end)).await?;
+        let outdated = minutes.into_values().filter(|known| known.has_duplicates);
+        due.stale.extend(outdated.map(|known| (known.minute, known.inputs.iter().sum())));
+    }
     let stored = rows_by_minute(store, &ranges).await?;
     let Some((first, _)) = stored.first_key_value() else { return Ok(due) };
     let published = published(store, &(*first..until)).await?;
@@ -190,7 +200,7 @@ pub(super) async fn settle(store: &impl Store, due: &DueMinutes, batch: &Range<u
         return Ok(());
     }
     let (missing, mut lines) = (store.shards().missed, String::new());
-    for (minute, Published { generation, inputs, digest, missing_regions, minute: _ }) in
+    for (minute, Published { generation, inputs, digest, missing_regions, .. }) in
         published(store, batch).await?
     {
         if due.partial.get(&minute) == Some(&generation) && usize::from(missing_regions) > missing {
@@ -222,7 +232,15 @@ pub(super) async fn published(store: &impl Store, range: &Range<u32>) -> Result<
         within(range),
     );
     let latest: Vec<Published> = rows(store, Reach::Server, &sql).await?;
-    Ok(latest.into_iter().map(|published| (published.minute, published)).collect())
+    let deduplicated = store.deduplicated();
+    let entry = |known: Published| {
+        let is_outdated_by = |Deduplicated { seconds, time }: &Deduplicated| {
+            (seconds.start / MINUTE * MINUTE..seconds.end).contains(&known.minute)
+                && (known.generation >> RANDOM_BITS) / 1_000 < u64::from(time + SKEW_SECONDS_MAX)
+        };
+        (known.minute, Published { has_duplicates: deduplicated.iter().any(is_outdated_by), ..known })
+    };
+    Ok(latest.into_iter().map(entry).collect())
 }
 
 /// For each table, the recent minutes, and the partitions with more earlier rows than were computed.

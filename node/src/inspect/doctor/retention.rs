@@ -19,6 +19,7 @@ pub(super) fn checks(status: &Status, now_seconds: u32) -> Vec<Check> {
             Step::Rollup => continue,
             Step::OpenMinutes => "decide which requests count in the last minute",
             Step::Summaries => "summarize samples for long PromQL queries",
+            Step::Duplicates => "remove the retries that two shards have stored",
             Step::Space => "check or free the disk space of ClickHouse",
         };
         let advice = if error.contains("NOT_ENOUGH_SPACE") {

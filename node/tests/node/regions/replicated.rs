@@ -17,6 +17,8 @@ struct Replica {
     /// Whether the probes show that.
     is_noticed: bool,
     delay_seconds: u64,
+    /// The parts that no replica has any more.
+    lost_parts: u64,
     /// Keeper still lists an earlier replica of this name.
     is_registered: bool,
     /// The beginnings of the statements that it got.
@@ -36,14 +38,25 @@ fn intercept(replica: &mut Replica, sql: &str) -> Option<(StatusCode, String)> {
             error(242)
         }
         () if sql.starts_with("SYSTEM ") => Some((StatusCode::OK, String::new())),
-        () if sql.contains("getMacro('replica')") => Some((StatusCode::OK, "one\n".to_owned())),
-        () if sql.starts_with("SELECT engine FROM") => Some((StatusCode::OK, String::new())),
         () => None,
     }
 }
 
-fn without_replication(sql: &str) -> String {
-    let Some((before, engine)) = sql.split_once("ENGINE = Replicated") else { return sql.to_owned() };
+/// A statement with which the engine gives a replica's result.
+fn without_replication(replica: &Replica, sql: &str) -> String {
+    let Replica { is_read_only, is_noticed, delay_seconds, lost_parts, .. } = replica;
+    let state = format!(
+        "FROM flow_tag.server_state WHERE kind != 'delay' \
+         UNION ALL SELECT 'delay', '', '{}', toUInt64({delay_seconds})",
+        u8::from(*is_read_only && *is_noticed)
+    );
+    let sql = sql
+        .replace("getMacro('replica')", "'one'")
+        .replace("SELECT engine FROM system.tables WHERE", "SELECT engine FROM system.tables WHERE 0 AND")
+        .replace("sum(lost_part_count)", &format!("sum(lost_part_count) + {lost_parts}"));
+    let is_probe = sql.starts_with("SELECT kind, key, value, version FROM");
+    let sql = if is_probe { sql.replace("FROM flow_tag.server_state", &state) } else { sql };
+    let Some((before, engine)) = sql.split_once("ENGINE = Replicated") else { return sql };
     let (kind, arguments) = engine.split_once('(').unwrap();
     let rest = arguments.split_once("'{replica}'").unwrap().1.trim_start_matches(", ");
     format!("{before}ENGINE = {kind}({rest}").replace("SETTINGS replicated_", "SETTINGS non_replicated_")
@@ -57,19 +70,13 @@ async fn start_replica(engine: String, replica: Shared) -> String {
         if let Some((status, text)) = intercept(&mut replica.lock().unwrap(), &sql) {
             return (status, text.into_bytes());
         }
-        let body = if in_url.is_some() { body } else { without_replication(&sql).into() };
+        let body =
+            if in_url.is_some() { body } else { without_replication(&replica.lock().unwrap(), &sql).into() };
         headers.remove("content-length");
         headers.remove("transfer-encoding");
         let http = metaflow_tls::http::builder().no_proxy().build().unwrap();
         let response = http.post(url).headers(headers).body(body).send().await.unwrap();
-        let (status, mut text) = (response.status(), response.bytes().await.unwrap().to_vec());
-        if sql.ends_with("FROM flow_tag.server_state") && status.is_success() {
-            let Replica { is_read_only, is_noticed, delay_seconds, .. } = *replica.lock().unwrap();
-            text.extend(
-                format!("delay\t\t{}\t{delay_seconds}\n", u8::from(is_read_only && is_noticed)).bytes(),
-            );
-        }
-        (status, text)
+        (response.status(), response.bytes().await.unwrap().to_vec())
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -114,6 +121,11 @@ async fn nodes_write_to_one_replica_and_leave_it_when_it_is_read_only_or_late() 
     first.lock().unwrap().is_read_only = false;
     assert_eq!(complete(&node, COUNT).await, json!([[2]]));
     assert_eq!(count(first, "INSERT INTO flow_tag.gaps") + count(second, "INSERT INTO flow_tag.gaps"), 0);
+
+    first.lock().unwrap().lost_parts = 2;
+    second.lock().unwrap().lost_parts = 2;
+    let partial = query_until(&node, COUNT, true).await.body["partial"].to_string();
+    assert!(partial.contains("have lost 2 parts"), "{partial}");
 }
 
 /// `METAFLOW_TEST_CLICKHOUSE` names a directory with `1.toml` and `2.toml`: the `[store]` sections of two

@@ -15,8 +15,10 @@ struct Region {
     nodes: [Node; 2],
     stores: [Store; 2],
     ports: [u16; 2],
-    /// From the first shard to the second. The other direction stays up.
+    /// From the first shard to the second.
     link: watch::Sender<LinkState>,
+    /// From the second shard to the first.
+    return_link: watch::Sender<LinkState>,
     files: Files,
 }
 
@@ -28,12 +30,12 @@ impl Region {
     /// A node is presumed dead after about `phi_threshold` seconds.
     async fn start_with(phi_threshold: u8) -> Self {
         let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
-        let ports = [free_port(), free_port()];
-        let [first, mut second] = files.stores(ports, [None, Some(&state)]).await;
+        let (ports, return_link) = ([free_port(), free_port()], watch::Sender::new(LinkState::Up));
+        let [first, mut second] = files.stores(ports, [Some(&return_link), Some(&state)]).await;
         second.settings += "shard = 1\n";
         let nodes =
             files.nodes_with([("eu", &first.settings), ("eu", &second.settings)], phi_threshold).await;
-        Self { nodes, stores: [first, second], ports, link: state, files }
+        Self { nodes, stores: [first, second], ports, link: state, return_link, files }
     }
 
     async fn execute(&self, shard: usize, sql: &str) -> String {

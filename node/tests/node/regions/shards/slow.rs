@@ -84,6 +84,32 @@ async fn what_is_resent_to_the_other_shard_counts_once() {
 }
 
 #[tokio::test]
+async fn what_is_resent_while_the_first_shard_is_unreachable_counts_once_after_its_return() {
+    let region = Region::start().await;
+    let sent_at = resent::send_first(&region.nodes[0]).await;
+    region.return_link.send_replace(LinkState::Refusing);
+    query_until(&region.nodes[1], COUNT, true).await;
+    resent::send_retries(&region.nodes[1], sent_at).await;
+    // The first shard still reads the second, so its job adds up both copies.
+    let minute = (sent_at - 200) / 60 * 60;
+    let sql =
+        format!("SELECT Sum(request) FROM application.1m WHERE time >= {minute} AND time < {}", minute + 60);
+    region.nodes[0].expect_rows(&sql, json!([[8]])).await;
+    let computed = format!(
+        "SELECT argMax(inputs[-1], generation) FROM rollup.manifest WHERE time = {minute} AND width = 60"
+    );
+    until("rollups of both copies", async || {
+        region.execute(0, &computed).await.trim().parse().is_ok_and(|spans: u64| spans >= 16)
+    })
+    .await;
+    region.return_link.send_replace(LinkState::Up);
+    let logs = "SELECT count() FROM telemetry.logs WHERE push_key != 0";
+    until("the next comparison", async || region.execute(1, logs).await == "3\n").await;
+    resent::check_counts(&region.nodes[0], sent_at).await;
+    region.nodes[0].expect_rows(&sql, json!([[6]])).await;
+}
+
+#[tokio::test]
 async fn a_drained_shard_takes_no_new_rows_and_is_read_until_it_is_removed() {
     let Region { nodes: [first, second], stores: _stores, files: _files, .. } = Region::start().await;
     ingest_crossing([&first, &second], now() / 60 * 60 - 30).await;
