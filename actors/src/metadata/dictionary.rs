@@ -52,7 +52,7 @@ use crate::metadata::placement::{PartitionId, partition_of};
 use crate::metadata::records::Records;
 use allocate::Allocator;
 use cardinality::CardinalityLimiter;
-pub use cardinality::{LimitReached, LimitScope, LimitedDictionary};
+pub use cardinality::{LimitReached, LimitScope, LimitedDictionary, Overflow};
 pub use erasure::erased_ids;
 use exchange::Digests;
 pub use exchange::{Comparison, Digest, Scope, comparisons, hand_over};

@@ -180,6 +180,8 @@ pub struct State {
     pub config_version: AtomicU64,
     /// Addresses of the most recently tried nodes. Traffic with them is the agent's own.
     pub nodes: watch::Sender<Vec<SocketAddr>>,
+    /// From the node's last heartbeat reply.
+    pub sender_warning: watch::Sender<Option<metaflow_wire::SenderWarning>>,
 }
 
 impl State {

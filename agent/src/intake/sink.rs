@@ -124,7 +124,7 @@ impl Sink {
         timestamps::correct(&mut request.batch, from.clock, clock::offset_us(), now);
         let arrival =
             Arrival { protocol: from.protocol, sender: from.address, now_ns: now.cast_signed() * 1_000 };
-        let Converted { outputs, accepted, rejected, tag_values: _ } =
+        let Converted { outputs, accepted, mut rejected, tag_values } =
             self.intake.convert_from(request, arrival, &Principal::named(from.name), from.process)?;
         let (batches, receipts): (Vec<_>, Vec<_>) =
             outputs.into_iter().map(|Output { batch, receipt }| (batch, receipt)).unzip();
@@ -141,6 +141,9 @@ impl Sink {
             self.metrics.count_received(ReceiverCounter::Items, from.input, kind, items);
         }
         self.count_rejected(from, &rejected, now);
+        let warning = self.sender.sender_warning.borrow().clone();
+        let warning = warning.filter(|warning| tag_values.iter().any(|it| it.service == warning.service));
+        rejected.warning = warning.map(|warning| warning.message);
         Ok((accepted, rejected))
     }
 

@@ -65,6 +65,39 @@ async fn expect_rows(node: &Node, dir: &Path, sql: &str, expected: Value) -> Res
     .await
 }
 
+/// Only the node knows which names are new, so the first responses are successes.
+async fn expect_warning_of_too_many_names(port: u16) -> Result<()> {
+    let send = async |service: &str, count: u32| {
+        let span = |number: u32| {
+            let (trace, name) =
+                (format!("{:016x}{number:016x}", service.len()), format!("{service} {number}"));
+            json!({ "traceId": trace, "spanId": format!("{number:016x}"), "name": name, "kind": 2, "startTimeUnixNano": now_ns(), "endTimeUnixNano": now_ns() })
+        };
+        let name = json!({ "key": "service.name", "value": { "stringValue": service } });
+        let spans = json!([{ "spans": Vec::from_iter((1..=count).map(span)) }]);
+        let body =
+            json!({ "resourceSpans": [{ "resource": { "attributes": [name] }, "scopeSpans": spans }] });
+        let request = metaflow_tls::http::builder()
+            .no_proxy()
+            .build()?
+            .post(format!("http://127.0.0.1:{port}/v1/traces"));
+        anyhow::Ok(request.json(&body).send().await?.error_for_status()?.text().await?)
+    };
+    send("scanned", 1_010).await?;
+    wait_for("the warning", TEST_TIMEOUT, async || {
+        let text = send("scanned", 1).await?;
+        ensure!(text.contains("the limit is 1000"), "{text}");
+        Ok(())
+    })
+    .await?;
+    ensure!(send("cart", 1).await? == "{}");
+    Ok(())
+}
+
+fn now_ns() -> String {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().to_string()
+}
+
 #[tokio::test]
 async fn telemetry_is_tagged_and_survives_an_absent_node_and_a_killed_agent_as_root() -> Result<()> {
     let temporary = tempfile::tempdir()?;
@@ -114,6 +147,8 @@ async fn telemetry_is_tagged_and_survives_an_absent_node_and_a_killed_agent_as_r
     let sql = "SELECT Max(value) FROM samples WHERE metric = 'metaflow_agent_receiver_items_total' \
                AND label.protocol = 'syslog'";
     expect_rows(&node, dir, sql, json!([[2]])).await?;
+
+    expect_warning_of_too_many_names(port).await?;
 
     wait_for("doctor to name the sender of a rejected line", TEST_TIMEOUT, async || {
         curl(port, "/write", "accept: */*", "queue depth=5\nqueue depth=").await?;

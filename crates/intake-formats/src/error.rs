@@ -76,7 +76,7 @@ impl Reason {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rejected {
     items: BTreeMap<Reason, (u64, String)>,
-    /// A limit that applied to items which were stored all the same. Only OTLP's responses can carry it.
+    /// A limit that applied to items which were stored all the same.
     pub warning: Option<String>,
 }
 

@@ -3,6 +3,7 @@
 use crate::decode::builder::Builder;
 use crate::decode::compression::decompress;
 use crate::decode::field::Field;
+use crate::decode::protobuf::bytes_field;
 use crate::formats::{otlp, skywalking};
 use crate::http::otlp_response;
 use crate::{Batch, Error, Limits, Protocol, Rejected, Signal, SkyWalkingMethod};
@@ -79,8 +80,11 @@ impl Call {
     pub fn respond(&self, rejected: &Rejected) -> Result<Vec<u8>, String> {
         match self.protocol {
             Protocol::Otlp(_) => Ok(otlp_response(rejected)),
-            // An empty list of commands.
-            _ if rejected.is_empty() => Ok(Vec::new()),
+            // A list of commands. Agents log one that they do not know, while an error would make them pause.
+            _ if rejected.is_empty() => {
+                let command = |warning: &String| bytes_field(1, &bytes_field(1, warning.as_bytes()));
+                Ok(rejected.warning.as_ref().map(command).unwrap_or_default())
+            }
             _ => Err(rejected.to_string()),
         }
     }

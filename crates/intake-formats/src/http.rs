@@ -132,6 +132,12 @@ impl Protocol {
                 self.refuse("", 400, &format!("partial write: {rejected}"))
             }
             _ if !rejected.is_empty() => self.refuse(content_type, 400, &rejected.to_string()),
+            Self::SkyWalking(_) if let Some(warning) = &rejected.warning => {
+                let body = format!(r#"{{"commands":[{{"command":{}}}]}}"#, json_string(warning));
+                Response::new(200, JSON, body)
+            }
+            // Its SDKs log only the responses that are errors, and do not retry this one.
+            Self::Sentry if let Some(warning) = &rejected.warning => self.refuse(content_type, 400, warning),
             Self::Sentry | Self::SkyWalking(_) => Response::new(200, JSON, "{}"),
             Self::RemoteWrite | Self::Influx | Self::Loki => {
                 Response { status: 204, headers: Vec::new(), body: Vec::new() }

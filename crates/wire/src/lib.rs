@@ -108,7 +108,13 @@ mod tests {
             ..Default::default()
         };
         let request = SyncRequest { body: Some(sync_request::Body::Heartbeat(heartbeat)) };
-        let reply = HeartbeatReply { spread_ms: 3_000, next_ms: 3_000, sent_us: 1 << 48, time_us: 1 << 51 };
+        let reply = HeartbeatReply {
+            spread_ms: 3_000,
+            next_ms: 3_000,
+            sent_us: 1 << 48,
+            time_us: 1 << 51,
+            sender_warning: None,
+        };
         let reply = SyncResponse { body: Some(sync_response::Body::Heartbeat(reply)) };
         // gRPC adds a 5-byte prefix, and HTTP/2 a 9-byte frame header.
         assert!(request.encoded_len() + 5 + 9 < 64, "{}", request.encoded_len());

@@ -22,7 +22,7 @@ use std::{
 };
 
 use metaflow_actors::ingester::{self, AckReceiver, Acks, BatchStatus, Ingester};
-use metaflow_actors::metadata::dictionary::{Dictionary, LimitScope, OTHER};
+use metaflow_actors::metadata::dictionary::{Dictionary, Overflow};
 use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::BatchId;
@@ -248,14 +248,8 @@ impl Receivers {
             let wanted = Vec::from_iter(values.iter().map(|new| (new.kind, &*new.value, &*new.service)));
             // After an error, the labeler allocates the IDs, for which it can wait.
             let refused = dictionary.for_rows(agent_id, clock::seconds() / 60).admit(&wanted).ok()??;
-            let TagValue { kind, value, service } = &values[refused];
-            Some(format!(
-                "the spans are stored, but new {} values such as {value:?} of the service {service:?} \
-                 count as {OTHER}: the limit is {} an hour for a service, and {} for a sender",
-                kind.name(),
-                LimitScope::Reported(0).limit(),
-                LimitScope::Sender.limit(),
-            ))
+            let TagValue { kind, value, service } = values.into_iter().nth(refused)?;
+            Some(Overflow { kind, value, service }.to_string())
         };
         spawn_blocking(admit).await.map_err(|_| FAILED)
     }

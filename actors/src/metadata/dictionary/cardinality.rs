@@ -21,6 +21,7 @@ mod tests;
 
 use std::{
     collections::HashMap,
+    fmt,
     hash::{DefaultHasher, Hash, Hasher as _},
     sync::{Mutex, MutexGuard, PoisonError, atomic::Ordering},
 };
@@ -38,6 +39,8 @@ const COUNTERS_MAX: usize = 200_000;
 /// Minutes before a value counts as recurring. A single request appears in both the per-second rows and the
 /// per-minute rows, which arrive a minute or two later.
 const RECURRENCE_MINUTES: u32 = 5;
+/// For how long an agent warns a sender after the last value that exceeded a limit.
+const OVERFLOW_MINUTES: u32 = 1;
 /// Slots for tracking rejected values (2 MiB). A value that finds no free slot tries again each time it is
 /// seen, so one in real use soon gets a slot, even next to a scanner that sends thousands of values per
 /// second.
@@ -98,6 +101,28 @@ pub struct LimitReached {
     pub rejected: u64,
 }
 
+/// A value of third-party telemetry that became [`OTHER`]. It displays as the warning for its sender.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Overflow {
+    pub kind: Kind,
+    pub value: String,
+    pub service: String,
+}
+
+impl fmt::Display for Overflow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, value, service } = self;
+        write!(
+            f,
+            "the spans are stored, but new {} values such as {value:?} of the service {service:?} count as \
+             {OTHER}: the limit is {} an hour for a service, and {} for a sender",
+            kind.name(),
+            LimitScope::Reported(0).limit(),
+            LimitScope::Sender.limit(),
+        )
+    }
+}
+
 /// Tracks the new values from agents. Bounded by [`COUNTERS_MAX`], the number of agents and
 /// [`REJECTED_SLOTS`].
 #[derive(Default)]
@@ -113,6 +138,8 @@ struct Usage {
     /// When each rejected value was first seen. A value's hash picks its slot, which it keeps until it has
     /// had a chance to recur. Empty until the first rejection.
     rejected: Vec<u64>,
+    /// The latest of each agent, with its minute.
+    overflows: HashMap<u32, (u32, Overflow)>,
 }
 
 #[derive(Default)]
@@ -144,6 +171,7 @@ impl Usage {
             return;
         }
         self.hour = minute / 60;
+        self.overflows.retain(|_, (at, _)| minute.abs_diff(*at) <= OVERFLOW_MINUTES);
         self.counters.retain(|(_, _, scope), counter| {
             counter.used = scope.limit() - scope.limit() / REPEAT_DIVISOR;
             counter.has_rejected_recently(minute)
@@ -229,6 +257,14 @@ impl Dictionary {
         LimitedDictionary { dictionary: self, agent_id, minute }
     }
 
+    /// What the third-party telemetry of an agent has just exceeded a limit with. The agent has responded to
+    /// the sender by then, so it can only warn of that in later responses.
+    pub fn recent_overflow(&self, agent_id: u32, minute: u32) -> Option<Overflow> {
+        let usage = self.inner.cardinality.lock();
+        let (at, overflow) = usage.overflows.get(&agent_id)?;
+        (minute.abs_diff(*at) <= OVERFLOW_MINUTES).then(|| overflow.clone())
+    }
+
     /// The limits that were exceeded in the hour before `minute`, most rejections first.
     pub fn limits_reached(&self, minute: u32) -> Vec<LimitReached> {
         let usage = self.inner.cardinality.lock();
@@ -270,7 +306,7 @@ impl LimitedDictionary<'_> {
         let mut usage = inner.cardinality.lock();
         usage.advance_to(minute);
         let mut capacities: HashMap<Kind, usize> = HashMap::new();
-        let mut charged = Vec::new();
+        let (mut charged, mut overflow) = (Vec::new(), None);
         for uses in uses.chunk_by(|one, other| one.0 == other.0) {
             let (kind, name) = &mut wanted[uses[0].0];
             let (kind, shard) = (*kind, inner.shard(*kind));
@@ -291,8 +327,17 @@ impl LimitedDictionary<'_> {
             {
                 shard.overflowed.fetch_add(1, Ordering::Relaxed);
                 sources().for_each(|source| usage.record_rejection(agent_id, kind, source, minute));
+                if let Some(Source::Reported(service)) =
+                    sources().find(|it| matches!(it, Source::Reported(_)))
+                {
+                    overflow = Some((kind, *name, service));
+                }
                 *name = OTHER;
             }
+        }
+        if let Some((kind, value, service)) = overflow {
+            let (value, service) = (truncated(value).into_owned(), truncated(service).into_owned());
+            usage.overflows.insert(agent_id, (minute, Overflow { kind, value, service }));
         }
         charged
     }

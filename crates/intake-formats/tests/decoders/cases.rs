@@ -342,6 +342,19 @@ fn skywalking_jvm_metrics() {
 }
 
 #[test]
+fn every_protocol_with_spans_passes_on_a_warning() {
+    let mut warned = Rejected::default();
+    warned.warning = Some("too many names".to_owned());
+    for (path, status) in [("/v1/traces", 200), ("/v3/segment", 200), ("/api/1/envelope/", 400)] {
+        let response = Protocol::for_path(path).unwrap().respond(JSON, Counts::default(), &warned);
+        let body = String::from_utf8(response.body).unwrap();
+        assert!(response.status == status && body.contains("too many names"), "{path}: {body}");
+    }
+    let call = Call::for_path("/skywalking.v3.TraceSegmentReportService/collect").unwrap();
+    assert_eq!(call.respond(&warned), Ok(field(1, field(1, "too many names"))));
+}
+
+#[test]
 fn every_protocol_reports_rejected_items() {
     let mut rejected = Rejected::default();
     rejected.add(Reason::TooOld, 2, || "\"m\"\n".to_owned());

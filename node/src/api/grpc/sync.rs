@@ -9,8 +9,8 @@ use futures::Stream;
 use metaflow_actors::controller::groups::{AgentIdentity, Groups};
 use metaflow_actors::controller::{self, Admission, Controller, InventoryReply, ProviderAssignments};
 use metaflow_wire::{
-    Config, Heartbeat, HeartbeatReply, Hello, PluginModule, ResendInventory, Servers, Sources, SyncRequest,
-    SyncResponse, sync_request, sync_response::Body,
+    Config, Heartbeat, HeartbeatReply, Hello, PluginModule, ResendInventory, SenderWarning, Servers, Sources,
+    SyncRequest, SyncResponse, sync_request, sync_response::Body,
 };
 use tokio::{
     sync::watch,
@@ -377,8 +377,11 @@ impl Control {
         self.send_updates();
         let agents = self.agents.streams.open();
         let time_us = clock::cluster_microseconds();
-        let reply =
-            HeartbeatReply { spread_ms: spread_ms(agents), next_ms: next_ms(agents), sent_us, time_us };
+        let overflow = self.agents.dictionary.recent_overflow(self.agent_id, clock::seconds() / 60);
+        let sender_warning =
+            overflow.map(|it| SenderWarning { message: it.to_string(), service: it.service });
+        let (spread_ms, next_ms) = (spread_ms(agents), next_ms(agents));
+        let reply = HeartbeatReply { spread_ms, next_ms, sent_us, time_us, sender_warning };
         self.ready.push_back(Body::Heartbeat(reply));
         Ok(())
     }
