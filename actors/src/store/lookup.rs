@@ -27,6 +27,7 @@ pub struct StoredSeries {
     pub id: u64,
     pub metric: String,
     pub labels: BTreeMap<String, String>,
+    pub label_types: BTreeMap<String, String>,
     pub sender: String,
     pub metric_type: String,
     pub help: String,
@@ -43,12 +44,13 @@ struct ValueRow {
     json: String,
 }
 
-/// A [`StoredSeries`], whose labels are JSON.
+/// A [`StoredSeries`], whose maps are JSON.
 #[derive(Row, Deserialize)]
 struct SeriesRow {
     series_id: u64,
     metric: String,
     json: String,
+    types_json: String,
     sender: String,
     metric_type: String,
     metric_help: String,
@@ -85,8 +87,8 @@ pub async fn series(
     let Table { database, name, .. } = SERIES;
     let ids: Vec<_> = ids.iter().map(u64::to_string).collect();
     let sql = format!(
-        "SELECT series_id, metric, toJSONString(labels) AS json, sender, metric_type, metric_help, \
-         CAST([{}], 'Array(UInt32)') AS ids \
+        "SELECT series_id, metric, toJSONString(labels) AS json, toJSONString(label_types) AS types_json, \
+         sender, metric_type, metric_help, CAST([{}], 'Array(UInt32)') AS ids \
          FROM {database}.{name} WHERE time >= toStartOfDay(toDateTime({since}, 'UTC')) \
          AND series_id IN ({}) AND byteSize(labels) <= {LABELS_BYTES_MAX} \
          ORDER BY time DESC LIMIT 1 BY series_id",
@@ -95,7 +97,8 @@ pub async fn series(
     );
     let parse = |row: SeriesRow| {
         let SeriesRow { series_id: id, metric, sender, metric_type, metric_help: help, ids, .. } = row;
-        Ok(StoredSeries { id, metric, labels: json(&row.json)?, sender, metric_type, help, ids })
+        let (labels, label_types) = (json(&row.json)?, json(&row.types_json)?);
+        Ok(StoredSeries { id, metric, labels, label_types, sender, metric_type, help, ids })
     };
     let sql = regions::across_own_region(store, &sql, &MissingShards::default());
     store.select::<SeriesRow>(&sql).await?.into_iter().map(parse).collect()

@@ -77,8 +77,8 @@ pub(super) fn series(series: &StoredSeries, tags: &[Tag<'_>]) -> EncodedSeries {
     let mut labels = labels(series);
     EncodedSeries {
         resource: resource(tags, &mut labels),
-        histogram_labels: Message::build(|out| attributes(out, 1, labels.clone())),
-        labels: Message::build(|out| attributes(out, 7, labels)),
+        histogram_labels: point_attributes(1, series, &labels),
+        labels: point_attributes(7, series, &labels),
         metric: Message::build(|out| {
             out.bytes(1, &series.metric);
             out.bytes(2, &series.help);
@@ -94,7 +94,7 @@ pub(super) fn part_of(series: &StoredSeries, tags: &[Tag<'_>]) -> Option<Box<(En
     labels.remove("le");
     let histogram = EncodedSeries {
         resource: resource(tags, &mut labels),
-        histogram_labels: Message::build(|out| attributes(out, 9, labels)),
+        histogram_labels: point_attributes(9, series, &labels),
         metric: Message::build(|out| {
             out.bytes(1, name);
             out.bytes(2, &series.help);
@@ -108,6 +108,16 @@ fn labels(series: &StoredSeries) -> Attributes<'_> {
     let own = series.labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let sender = Some(("sender", series.sender.as_str())).filter(|(_, sender)| !sender.is_empty());
     sender.into_iter().chain(own).collect()
+}
+
+/// `KeyValue` fields with the types that the labels were sent with.
+fn point_attributes(field: u32, series: &StoredSeries, labels: &Attributes<'_>) -> Message {
+    let types = series.label_types.iter().map(|(name, kind)| (name.as_str(), kind.as_str())).collect();
+    Message::build(|out| {
+        for pair in reported::attributes(labels, &types) {
+            out.bytes(field, pair.encode_to_vec());
+        }
+    })
 }
 
 /// A `Metric` with one data point.

@@ -117,7 +117,17 @@ fn admit<'a>(
     source: Source<'a>,
     range: &RangeInclusive<i64>,
 ) -> Option<Admitted<'a>> {
-    let Series { name, labels, is_delta, interval_ns: _, original, samples, histograms, exemplars } = series;
+    let Series {
+        name,
+        labels,
+        label_types,
+        is_delta,
+        interval_ns: _,
+        original,
+        samples,
+        histograms,
+        exemplars,
+    } = series;
     let times = samples.iter().map(|it| it.time_ms).chain(exemplars.iter().map(|it| it.time_ms));
     let seconds =
         times.chain(histograms.iter().map(|it| it.time_ms)).map(|time_ms| time_ms.div_euclid(1_000));
@@ -135,7 +145,12 @@ fn admit<'a>(
         Some(replica) => format!("{REPLICA_PREFIX}{replica}"),
         None => source.discriminator(series) + if *is_delta { DELTA_SUFFIX } else { "" },
     };
-    let bytes = name.len() + labels.bytes() + source.service.len() + discriminator.len() + OTHER_BYTES_MAX;
+    let bytes = name.len()
+        + labels.bytes()
+        + label_types.bytes()
+        + source.service.len()
+        + discriminator.len()
+        + OTHER_BYTES_MAX;
     if bytes > crate::batches::ROW_BYTES_MAX {
         rejected.add(Reason::LabelTooLong, items, || format!("the labels of {name} have {bytes} bytes"));
         return None;
@@ -278,6 +293,7 @@ impl Rows {
             series_id: *series_id,
             metric: series.name.as_str(),
             labels: Map(stored_labels(series, tenant)),
+            label_types: Map(series.label_types.iter()),
             sender: discriminator.as_str(),
             app_service_id: source.service,
             metric_type: if kind == MetricType::Unknown { "" } else { kind.name() },

@@ -71,6 +71,7 @@ impl Redactor<'_> {
             let Series {
                 name,
                 labels,
+                label_types,
                 is_delta: _,
                 interval_ns: _,
                 original: _,
@@ -81,6 +82,7 @@ impl Redactor<'_> {
             // In a metric about Kubernetes' secrets, this label is the name of one.
             let is_about_secrets = labels.get("secret").is_some() && name.contains("secret");
             self.labels(labels, if is_about_secrets { "secret" } else { "" });
+            self.pairs(label_types, |_, _, _| None);
             self.identifiers([name]);
             for Exemplar { time_ms: _, value: _, labels } in exemplars {
                 self.labels(labels, "");

@@ -123,6 +123,7 @@ fn planted(text: &str) -> Batch {
     let series = Series {
         name: own(),
         labels: pairs(),
+        label_types: attributes().types,
         is_delta: false,
         interval_ns: [0; 2],
         original: None,

@@ -47,7 +47,10 @@ async fn send_histograms(node: &Node, second: u64) {
     let point = json!({
         "timeUnixNano": format!("{second}000000000"), "count": 310, "sum": 11.5, "scale": -1, "zeroCount": 1,
         "positive": { "offset": -2, "bucketCounts": [2, 0, 0, 300, 4] }, "negative": { "bucketCounts": [3] },
-        "attributes": [{ "key": "path", "value": { "stringValue": "/a" } }],
+        "attributes": [
+            { "key": "path", "value": { "stringValue": "/a" } },
+            { "key": "status.code", "value": { "intValue": 200 } },
+        ],
     });
     let histogram = json!({ "aggregationTemporality": 2, "dataPoints": [point] });
     let point = json!({
@@ -134,6 +137,8 @@ async fn check_histograms(other: &Node) {
         .await;
     let sql = "SELECT Uniq(metric) FROM series WHERE metric LIKE 'wait%' AND metric_type = 'histogram'";
     other.expect_rows(sql, json!([[3]])).await;
+    let sql = "SELECT label_type FROM series WHERE metric = 'size' GROUP BY 1 ORDER BY 1";
+    other.expect_rows(sql, json!([[r#"{"status_code":"int"}"#], ["{}"]])).await;
 }
 
 async fn overflow_the_dead_queue(node: &Node, other: &Node, second: u64) {

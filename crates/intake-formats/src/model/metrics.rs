@@ -12,6 +12,8 @@ pub struct Series {
     pub name: String,
     /// Without `__name__` and without empty values. With `name`, they identify the series.
     pub labels: Labels,
+    /// As in [`Attributes`](crate::Attributes), by the names of `labels`. Only set for OTLP.
+    pub label_types: Labels,
     /// Each sample or histogram is the change since the previous one (OTLP's delta temporality).
     pub is_delta: bool,
     /// The start and end of a delta or a cumulative point in Unix nanoseconds, or 0 if the sender gave none.

@@ -68,6 +68,8 @@ const SERIES_COLUMNS: &[Declared] = columns! {
     10 => metric_unit: LowCardinality Plain;
     /// description of the metric
     11 => metric_help: Text Plain;
+    /// the type of each label that was not sent as a string, as in attribute_types of spans
+    12 => label_types: LowCardinalityMap Plain;
 };
 
 /// With these codecs a sample takes 1.4 bytes after merges. The idempotency key would add 0.7, and tags 0.9.

@@ -8,7 +8,9 @@ use crate::decode::field::Field;
 use crate::decode::names::{self, Spelling};
 use crate::decode::protobuf::Packing;
 use crate::decode::{Fault, Result};
-use crate::{Bucket, Exemplar, Histogram, Labels, MetricType, Original, Reason, STALE_NAN_BITS, Sample};
+use crate::{
+    Bucket, Exemplar, Histogram, Labels, MetricType, Original, Reason, STALE_NAN_BITS, Sample, Series,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -24,6 +26,7 @@ struct Point<'a> {
     message: Field<'a>,
     name: &'a str,
     labels: Labels,
+    label_types: Labels,
     time_ms: i64,
     is_delta: bool,
     interval_ns: [i64; 2],
@@ -117,7 +120,8 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels, spellin
                 (3, "timeUnixNano"),
                 (flags, "flags"),
             ])?;
-            let own = values::pairs(builder, attributes)?;
+            let (own, types) = values::typed_pairs(builder, attributes, None)?;
+            let label_types = types.iter().map(|(name, kind)| (names::escape(name), kind)).collect();
             // An empty value is as good as none if both points go into one sum.
             let spelling = spelling.with_all(own.iter().filter(|(_, value)| !is_delta || !value.is_empty()));
             let own = names::escape_all(own.iter().map(|(name, value)| (&**name, &**value)));
@@ -127,8 +131,18 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels, spellin
             let (time_ms, original) = (time_ns / 1_000_000, spelling.at(time_ns));
             let interval_ns = if temporality == 0 { [0; 2] } else { [start.int()?, time.int()?] };
             let is_stale = flags.int()? & 1 != 0;
-            let point =
-                Point { message, name: &name, labels, time_ms, is_delta, interval_ns, original, is_stale };
+            let name = name.as_str();
+            let point = Point {
+                message,
+                name,
+                labels,
+                label_types,
+                time_ms,
+                is_delta,
+                interval_ns,
+                original,
+                is_stale,
+            };
             match kind {
                 Kind::Gauge | Kind::Sum => point.number(builder),
                 Kind::Histogram => point.histogram(builder),
@@ -232,8 +246,8 @@ impl Point<'_> {
             is_gauge: false,
         };
         let mut series = builder.new_series(self.name, self.labels.iter())?;
-        (series.interval_ns, series.original) = (self.interval_ns, Some(self.original));
-        (series.is_delta, series.exemplars) = (self.is_delta, self.exemplars(builder, list)?);
+        self.complete(&mut series, self.exemplars(builder, list)?);
+        builder.charge(self.label_types.bytes())?;
         builder.push(&mut series.histograms, histogram)?;
         builder.add_series(series)
     }
@@ -261,9 +275,14 @@ impl Point<'_> {
         let sample = Sample { time_ms: self.time_ms, value: self.or_stale(value) };
         let series =
             builder.add_sample(&[self.name, suffix].concat(), self.labels.iter().chain(label), sample)?;
+        self.complete(series, exemplars);
+        builder.charge(self.label_types.bytes())
+    }
+
+    fn complete(&self, series: &mut Series, exemplars: Vec<Exemplar>) {
         (series.interval_ns, series.original) = (self.interval_ns, Some(self.original));
         (series.is_delta, series.exemplars) = (self.is_delta, exemplars);
-        Ok(())
+        series.label_types = self.label_types.clone();
     }
 
     fn or_stale(&self, value: f64) -> f64 {
