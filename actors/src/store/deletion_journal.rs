@@ -9,20 +9,30 @@ use std::{
     collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
+    pin::pin,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use futures::TryStreamExt as _;
+use metaflow_files::Replacement;
 use metaflow_schema::ddl::DELETED_KEYS;
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    sync::watch,
+    task::spawn_blocking,
+    time::sleep,
+};
 
-use super::{Error, Store, checkpoints, client, repair::RecordedDeletion, topology::State};
+use super::{Error, Store, checkpoints, repair::RecordedDeletion, topology::State};
 use crate::store::repair::deletions;
 
-/// Keeps a copy, which is read into memory, below 64 MiB.
-const KEYS_MAX: usize = 3_000_000;
+/// What fits into the directory.
+const KEYS_MAX: u64 = 50_000_000;
+/// A copy is read in pieces of this size.
+const PIECE_BYTES: usize = 1 << 20;
 /// Beyond this, the oldest copies are removed.
 const DIRECTORY_BYTES_MAX: u64 = 1 << 30;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -132,23 +142,32 @@ impl DeletionJournal {
         if !deletion.has_keys {
             return Ok(());
         }
+        let mut file = Replacement::begin(&path, metaflow_files::PRIVATE)?;
+        file.write(&[serde_json::to_vec(&deletion)?, b"\n".to_vec()].concat())?;
         let sql = format!("SELECT key FROM {DELETED_KEYS} WHERE deletion = {id} LIMIT {KEYS_MAX}");
-        let keys = client::concat(self.store.client().download(&sql, &[]), usize::MAX).await?;
-        let content = [serde_json::to_vec(&deletion)?, keys].join(&b'\n');
-        Ok(spawn_blocking(move || metaflow_files::replace(&path, content, metaflow_files::PRIVATE)).await??)
+        let mut pieces = pin!(self.store.client().download(&sql, &[]));
+        while let Some(piece) = pieces.try_next().await? {
+            file = spawn_blocking(move || file.write(&piece).map(|()| file)).await??;
+        }
+        Ok(spawn_blocking(move || file.finish()).await??)
     }
 
     async fn repeat(&self, id: u64, path: &Path) -> anyhow::Result<()> {
         let damaged = || format!("{} is damaged: delete it, and repeat its deletion", path.display());
-        let content = tokio::fs::read_to_string(path).await.with_context(damaged)?;
-        let (header, keys) = content.split_once('\n').with_context(damaged)?;
-        let deletion: RecordedDeletion = serde_json::from_str(header).with_context(damaged)?;
+        let file = tokio::fs::File::open(path).await.with_context(damaged)?;
+        let (mut file, mut header) = (BufReader::with_capacity(PIECE_BYTES, file), String::new());
+        file.read_line(&mut header).await.with_context(damaged)?;
+        let deletion: RecordedDeletion = serde_json::from_str(&header).with_context(damaged)?;
         let sql = format!(
             "INSERT INTO {DELETED_KEYS} (deletion, key) SELECT {id}, key FROM input('key UInt64') \
              FORMAT TabSeparated"
         );
         let mut upload = self.store.client().upload(sql, &[("async_insert", "0")]);
-        upload.send(Bytes::copy_from_slice(keys.as_bytes())).await?;
+        while let piece @ [_, ..] = file.fill_buf().await.with_context(damaged)? {
+            let piece = Bytes::copy_from_slice(piece);
+            file.consume(piece.len());
+            upload.send(piece).await?;
+        }
         upload.finish().await?;
         Ok(deletions::rerun_deletion(&self.store, id, &deletion).await?)
     }

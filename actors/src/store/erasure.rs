@@ -27,6 +27,8 @@ pub struct Erasable {
     pub ids: Vec<(Kind, u32)>,
     pub span_names: Vec<u64>,
     pub quotes: Vec<String>,
+    /// See [`Erasure::kept`].
+    pub kept: u64,
 }
 
 impl Erasable {
@@ -37,7 +39,7 @@ impl Erasable {
 
 /// Runs the queries of an erasure on all shards.
 pub async fn find_erasable(store: &Store, erasure: &Erasure) -> Result<Erasable, Error> {
-    let Erasure { ids, span_names, quotes } = erasure;
+    let Erasure { ids, span_names, quotes, kept } = erasure;
     let mut found = Erasable::default();
     if let Some(sql) = ids {
         let sql = format!("SELECT * APPLY toUInt64 FROM ({sql})");
@@ -50,6 +52,9 @@ pub async fn find_erasable(store: &Store, erasure: &Erasure) -> Result<Erasable,
     }
     for sql in quotes {
         found.quotes.extend(select_from_all::<String>(store, sql).await?);
+    }
+    if let Some(sql) = kept {
+        found.kept = select_from_all::<u64>(store, sql).await?.into_iter().sum();
     }
     Ok(found)
 }
@@ -77,7 +82,10 @@ async fn select_from_all<T: Decode>(store: &Store, sql: &str) -> Result<Vec<T>, 
 }
 
 /// Erases values from every server of every shard. The metrics of a span name are deleted with it.
-pub async fn erase(store: &Store, Erasable { ids, span_names, quotes: _ }: &Erasable) -> Result<(), Error> {
+pub async fn erase(
+    store: &Store,
+    Erasable { ids, span_names, quotes: _, kept: _ }: &Erasable,
+) -> Result<(), Error> {
     let topology = store.topology();
     let servers = match topology.servers.len() {
         0 | 1 => vec![store.clone()],

@@ -47,5 +47,21 @@ async fn quotes_and_the_names_of_processes_and_ended_pods_are_found() {
     let names = store.rows("SELECT shown FROM flow_tag.ids ORDER BY id").await.unwrap().concat();
     assert_eq!(names, ["(deleted)", "(deleted)", "ann-2"]);
     assert_eq!(store.rows("SELECT name FROM flow_tag.resources").await.unwrap(), [["ann-2"]]);
+    assert_eq!(found.kept, 1);
+
+    let (container, host) = (Kind::Container as u8, Kind::Host as u8);
+    for sql in [
+        format!(
+            "INSERT INTO flow_tag.dictionary (kind, id, name) VALUES ({container}, 4, 'c0'), ({host}, 5, 'h0')"
+        ),
+        format!(
+            "INSERT INTO flow_tag.resources (kind, key, name, version) \
+             VALUES ({container}, 'c0', 'bob-1', 1), ({host}, 'h0', 'bob-2', 1)"
+        ),
+    ] {
+        store.rows(&sql).await.unwrap();
+    }
+    let found = erasure::find_erasable(&store, &Erasure::like("bob-%", &[])).await.unwrap();
+    assert_eq!((found.ids, found.kept), (vec![(Kind::Container, 4)], 1));
     engine.stop().await;
 }

@@ -4,7 +4,7 @@ use std::{
     fs::{self, File, Permissions},
     io::{self, Write as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 /// The mode of a file that only its owner may read.
@@ -18,15 +18,61 @@ pub const PUBLIC: u32 = 0o644;
 /// A new file gets `mode`, whatever the umask, and an existing one keeps its owner and mode. Nothing is
 /// written through a link, which the directory's owner could have placed for root. The error names the file.
 pub fn replace(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> io::Result<()> {
-    let staged = path.with_added_extension("new");
-    let replaced = stage(&staged, path, content.as_ref(), mode)
-        .and_then(|()| fs::rename(&staged, path))
-        .and_then(|()| sync_directory(path));
-    replaced.map_err(|error| {
-        // On a full disk, the partial file would hold on to the last blocks.
-        fs::remove_file(&staged).ok();
-        io::Error::new(error.kind(), format!("failed to write {}: {error}", path.display()))
-    })
+    let mut replacement = Replacement::begin(path, mode)?;
+    replacement.write(content.as_ref())?;
+    replacement.finish()
+}
+
+/// [`replace`] for content that arrives in pieces. Dropping it leaves the file as it was.
+#[derive(Debug)]
+pub struct Replacement {
+    file: File,
+    staged: Staged,
+}
+
+/// The new file's name until it takes the place of `target`.
+#[derive(Debug)]
+struct Staged {
+    target: PathBuf,
+    is_renamed: bool,
+}
+
+impl Replacement {
+    pub fn begin(path: &Path, mode: u32) -> io::Result<Self> {
+        let staged = Staged { target: path.to_owned(), is_renamed: false };
+        let file = stage(&staged.path(), path, mode).map_err(|error| staged.named(&error))?;
+        Ok(Self { file, staged })
+    }
+
+    pub fn write(&mut self, content: &[u8]) -> io::Result<()> {
+        self.file.write_all(content).map_err(|error| self.staged.named(&error))
+    }
+
+    pub fn finish(self) -> io::Result<()> {
+        let Self { file, mut staged } = self;
+        let renamed = file.sync_all().and_then(|()| fs::rename(staged.path(), &staged.target));
+        staged.is_renamed = renamed.is_ok();
+        renamed.and_then(|()| sync_directory(&staged.target)).map_err(|error| staged.named(&error))
+    }
+}
+
+impl Staged {
+    fn path(&self) -> PathBuf {
+        self.target.with_added_extension("new")
+    }
+
+    fn named(&self, error: &io::Error) -> io::Error {
+        io::Error::new(error.kind(), format!("failed to write {}: {error}", self.target.display()))
+    }
+}
+
+impl Drop for Staged {
+    /// On a full disk, the partial file would hold on to the last blocks.
+    fn drop(&mut self) {
+        if !self.is_renamed {
+            fs::remove_file(self.path()).ok();
+        }
+    }
 }
 
 /// Makes the creation, renaming or removal of the file at `path` durable.
@@ -36,10 +82,10 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }
 
-fn stage(staged: &Path, path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+fn stage(staged: &Path, path: &Path, mode: u32) -> io::Result<File> {
     // If a leftover cannot be removed, the next step reports that.
     fs::remove_file(staged).ok();
-    let mut file = File::options().write(true).create_new(true).mode(PRIVATE).open(staged)?;
+    let file = File::options().write(true).create_new(true).mode(PRIVATE).open(staged)?;
     let old = fs::metadata(path).ok();
     file.set_permissions(Permissions::from_mode(old.as_ref().map_or(mode, |old| old.mode() & 0o777)))?;
     let new = file.metadata()?;
@@ -49,8 +95,7 @@ fn stage(staged: &Path, path: &Path, content: &[u8], mode: u32) -> io::Result<()
     {
         fchown(&file, Some(old.uid()), Some(old.gid()))?;
     }
-    file.write_all(content)?;
-    file.sync_all()
+    Ok(file)
 }
 
 #[cfg(test)]

@@ -45,6 +45,8 @@ pub struct Erasure {
     pub span_names: Option<String>,
     /// For some of the texts that incidents quote.
     pub quotes: Vec<String>,
+    /// For the number of matching resources whose names cannot be erased.
+    pub kept: Option<String>,
 }
 
 impl Erasure {
@@ -64,6 +66,7 @@ impl Erasure {
             quotes: quotes.collect(),
             ids: deleted(&L7_FLOW_LOG).map(|deleted| unused_ids(&deleted, seconds)),
             span_names: deleted(&SPANS).map(|deleted| unused_span_names(&deleted, seconds)),
+            kept: None,
         }
     }
 
@@ -77,15 +80,21 @@ impl Erasure {
         let parts = format!("splitByChar({}, name)", text(&Sql::text(SEPARATOR)));
         let is_named = format!("(name LIKE {pattern} OR arrayExists(part -> part LIKE {pattern}, {parts}))");
         let entries = entries(&[&KINDS[..], &REPORTED_KINDS].concat());
-        // A resource that still exists would be reported again.
-        let ended = format!(
-            "SELECT kind, key FROM {RESOURCES} GROUP BY kind, key \
-             HAVING argMax(until, version) > 0 AND max(name LIKE {pattern})"
+        let resources = |condition: &str| {
+            format!(
+                "SELECT kind, key FROM {RESOURCES} GROUP BY kind, key HAVING max(name LIKE {pattern}) AND \
+                 {condition}"
+            )
+        };
+        // A resource that still exists would be reported again. Nothing reports the end of a container.
+        let is_erasable = format!(
+            "(kind IN ({}) AND (argMax(until, version) > 0 OR kind IN ({}, {})))",
+            collectable_kinds(),
+            Kind::Container as u8,
+            Kind::AppService as u8,
         );
-        let ended = format!(
-            "SELECT kind, id FROM {DICTIONARY} WHERE kind IN ({}) AND (kind, name) IN ({ended})",
-            collectable_kinds()
-        );
+        let ended =
+            format!("SELECT kind, id FROM {DICTIONARY} WHERE (kind, name) IN ({})", resources(&is_erasable));
         let matching = |quotes| {
             let quotes = array(quotes);
             format!(
@@ -99,6 +108,7 @@ impl Erasure {
                 "SELECT DISTINCT * FROM (SELECT kind, id FROM {entries} AND {is_named} UNION ALL {ended})"
             )),
             span_names: Some(format!("SELECT DISTINCT * FROM ({})", spans.join(" UNION ALL "))),
+            kept: Some(format!("SELECT count() FROM ({})", resources(&format!("NOT {is_erasable}")))),
         }
     }
 }

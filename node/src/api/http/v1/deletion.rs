@@ -57,10 +57,13 @@ async fn delete(
             forgotten.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
         }
         let matches = values.count() as u64;
-        let note = format!(
+        let mut note = format!(
             "rows show them as {ERASED}, and backups are kept; the text of requests and spans stays until \
              you delete those{unstored}"
         );
+        if let kept @ 1.. = values.kept {
+            note += &format!("; {kept} hosts or existing resources also match, and keep their names");
+        }
         return Ok(json(StatusCode::OK, &Deleted { matches, unit: "tag values".to_owned(), note }));
     }
     // The end is rounded up to a day.
