@@ -70,7 +70,8 @@ fn truncated_response_is_distinguished_from_unread_one_as_root() {
     check(BODIES, &[ResponseStatus::ServerError, ResponseStatus::Normal]);
 }
 
-/// Sends chunks of which only the ends are copied. The second argument is the body's last chunk.
+/// Sends chunks of which only the ends are copied. The second argument is the body's last chunk, and the third
+/// the size of the call's buffers.
 const CHUNKS: &str = r#"
 import socket, sys
 server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
@@ -79,7 +80,10 @@ peer, _ = server.accept()
 client.sendall(b"GET /rows HTTP/1.1\r\nHost: lo\r\n\r\n")
 peer.recv(1000)
 chunks = (b"1000\r\n" + b"x" * 4096 + b"\r\n") * 4
-peer.sendall(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + chunks + sys.argv[2].encode())
+data = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + chunks + sys.argv[2].encode()
+size = int(sys.argv[3])
+buffers = [data[at:at + size] for at in range(0, len(data), size)]
+assert (peer.sendmsg(buffers) if len(buffers) > 1 else peer.send(data)) == len(data)
 peer.close()
 while client.recv(100_000):
     pass
@@ -92,8 +96,9 @@ fn a_long_chunked_body_that_breaks_off_is_an_error_as_root() {
     let mut watch = Watch::start(Settings::default());
     // The first response shows the agent that the port serves HTTP/1.
     let cases = [("0\r\n\r\n", Normal), ("", ServerError), ("0\r\n\r\n", Normal)];
-    for (at, (end, expected)) in cases.into_iter().enumerate() {
-        watch.python(CHUNKS, &[&port.to_string(), end]);
+    let cases = ["100000", "5000", "100"].into_iter().flat_map(|size| cases.map(|case| (size, case)));
+    for (at, (size, (end, expected))) in cases.enumerate() {
+        watch.python(CHUNKS, &[&port.to_string(), end, size]);
         let calls = watch.calls_until(port, 2 * at + 2);
         let statuses = Vec::from_iter(calls[2 * at..].iter().map(|call| call.record.status));
         assert_eq!(statuses, [expected; 2], "{calls:#?}");

@@ -299,22 +299,24 @@ impl Draft {
         }
         let Transfer { key, kind, .. } = recall!((*self.0).transfer);
         let port = if kind == kind::SEND { recall!(header.local_port) } else { recall!(header.remote_port) };
-        let [first, last] = ends(key, kind, length, source::port(port));
-        // Finding the tail of an `iovec` array would take too long.
-        [first, if recall!((*self.0).buffers.buffer) == 0 { 0 } else { last }]
+        ends(key, kind, length, source::port(port))
     }
 
     /// Writes the message's next record to the ring buffer.
     #[inline(always)]
     fn report(&self) {
         let wanted = recall!((*self.0).wanted);
-        let begin = recall!((*self.0).passed);
+        let vectors = recall!((*self.0).buffers.count);
         // SAFETY: the memory is per-CPU.
         unsafe { write_volatile(&raw mut (*self.0).copied, 0) };
         if wanted != 0 {
             self.copy();
         }
         let copied = within(recall!((*self.0).copied));
+        if copied == 0 && vectors.wrapping_sub(recall!((*self.0).buffers.count)) == VECTORS_MAX {
+            // The tail is in a later buffer.
+            return;
+        }
         let left = recall!((*self.0).left);
         let tail = recall!((*self.0).tail);
         // The last record also covers the uncopied bytes, up to the tail.
@@ -337,7 +339,7 @@ impl Draft {
             if is_last && tail != 0 {
                 write_volatile(&raw mut (*self.0).wanted, tail.into());
                 write_volatile(&raw mut (*self.0).tail, 0);
-                write_volatile(&raw mut (*self.0).passed, begin.wrapping_add(length.into()));
+                self.pass(recall!((*self.0).passed).wrapping_add(length.into()).wrapping_sub(copied));
             }
         }
         let bytes = copied as usize + size_of::<Header>();
@@ -423,7 +425,7 @@ impl Draft {
                 self.pass(passed + capacity);
                 break;
             }
-            self.pass(0);
+            self.pass(passed.saturating_sub(length));
             // SAFETY: the memory is per-CPU.
             unsafe {
                 write_volatile(
@@ -435,7 +437,7 @@ impl Draft {
         }
     }
 
-    /// Records how many bytes of the first buffer have been copied.
+    /// Records how many bytes of the remaining buffers have been copied, or are left out.
     #[inline(always)]
     fn pass(&self, bytes: u64) {
         // SAFETY: the memory is per-CPU.
