@@ -31,4 +31,5 @@ mod maintenance;
 mod monitoring;
 mod server;
 
+pub use api::http::openapi;
 pub use server::run;

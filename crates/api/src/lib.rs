@@ -42,7 +42,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::names::named_enum;
 
-pub use openapi::openapi;
+pub use openapi::{openapi, openapi_with_scopes};
+pub use utoipa::openapi::OpenApi;
 
 /// The request header that names, by ID or name, the node to which a request is forwarded.
 pub const MEMBER_HEADER: &str = "metaflow-node";

@@ -9,6 +9,7 @@ use utoipa::openapi::{
 };
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
+use crate::admin::Scope;
 use crate::{Body, Both, Endpoint, ErrorResponse, Lines, Method, NoContent, Text, endpoints};
 
 const JSON: &str = "application/json";
@@ -32,6 +33,24 @@ pub fn openapi() -> OpenApi {
     openapi.components = Some(components.build());
     // A node without a tokens file requires no token.
     openapi.security = Some(vec![SecurityRequirement::default(), SecurityRequirement::new("token", [""; 0])]);
+    openapi
+}
+
+/// The same with the scope that each endpoint requires, or with no security if it is public.
+pub fn openapi_with_scopes(scope_of: impl Fn(Method, &str) -> Option<Scope>) -> OpenApi {
+    let mut openapi = openapi();
+    for (path, item) in &mut openapi.paths.paths {
+        let operations = [
+            (Method::Get, &mut item.get),
+            (Method::Post, &mut item.post),
+            (Method::Delete, &mut item.delete),
+        ];
+        for (method, operation) in operations {
+            let Some(operation) = operation else { continue };
+            let token = scope_of(method, path).map(|scope| SecurityRequirement::new("token", [scope.name()]));
+            operation.security = Some(token.into_iter().chain([SecurityRequirement::default()]).collect());
+        }
+    }
     openapi
 }
 

@@ -73,6 +73,18 @@ pub(crate) fn local_routes(services: Services) -> Router {
     routes().with_state(services)
 }
 
+/// The description of the `/v1` endpoints, with the scopes that this node requires for them.
+pub fn openapi() -> metaflow_api::OpenApi {
+    metaflow_api::openapi_with_scopes(|method, path| {
+        let method = match method {
+            metaflow_api::Method::Get => axum::http::Method::GET,
+            metaflow_api::Method::Post => axum::http::Method::POST,
+            metaflow_api::Method::Delete => axum::http::Method::DELETE,
+        };
+        authorization::required_scope(&method, path)
+    })
+}
+
 fn routes() -> Router<Services> {
     Router::new()
         .merge(ui::routes())
@@ -87,7 +99,7 @@ fn routes() -> Router<Services> {
         .route(endpoints::CLUSTER_REACHABILITY.path, get(cluster::reachability))
         .route(endpoints::REACHABILITY.path, get(cluster::local_reachability))
         .route(endpoints::STATUS.path, get(api::status))
-        .route(endpoints::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
+        .route(endpoints::OPENAPI.path, get(async || axum::Json(openapi())))
         .merge(join::routes())
         .merge(login::routes())
         .merge(admin::routes())
