@@ -52,7 +52,8 @@ async fn quotes_and_the_names_of_processes_and_ended_pods_are_found() {
     let (container, host) = (Kind::Container as u8, Kind::Host as u8);
     for sql in [
         format!(
-            "INSERT INTO flow_tag.dictionary (kind, id, name) VALUES ({container}, 4, 'c0'), ({host}, 5, 'h0')"
+            "INSERT INTO flow_tag.dictionary (kind, id, name) \
+             VALUES ({container}, 4, 'c0'), ({host}, 5, 'h0')"
         ),
         format!(
             "INSERT INTO flow_tag.resources (kind, key, name, version) \

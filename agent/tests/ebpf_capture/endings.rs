@@ -70,8 +70,8 @@ fn truncated_response_is_distinguished_from_unread_one_as_root() {
     check(BODIES, &[ResponseStatus::ServerError, ResponseStatus::Normal]);
 }
 
-/// Sends chunks of which only the ends are copied. The second argument is the body's last chunk, and the third
-/// the size of the call's buffers.
+/// Sends chunks of which only the ends are copied. The second argument is the body's last chunk, and the
+/// third the size of the call's buffers.
 const CHUNKS: &str = r#"
 import socket, sys
 server = socket.create_server(("127.0.0.1", int(sys.argv[1])))

@@ -71,7 +71,10 @@ async fn expect_warning_of_too_many_names(port: u16) -> Result<()> {
         let span = |number: u32| {
             let (trace, name) =
                 (format!("{:016x}{number:016x}", service.len()), format!("{service} {number}"));
-            json!({ "traceId": trace, "spanId": format!("{number:016x}"), "name": name, "kind": 2, "startTimeUnixNano": now_ns(), "endTimeUnixNano": now_ns() })
+            json!({
+                "traceId": trace, "spanId": format!("{number:016x}"), "name": name, "kind": 2,
+                "startTimeUnixNano": now_ns(), "endTimeUnixNano": now_ns(),
+            })
         };
         let name = json!({ "key": "service.name", "value": { "stringValue": service } });
         let spans = json!([{ "spans": Vec::from_iter((1..=count).map(span)) }]);
