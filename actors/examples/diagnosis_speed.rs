@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use metaflow_actors::querier::{self, Querier};
+use metaflow_actors::querier::{self, Querier, diagnosis};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_actors::store::Store;
 use metaflow_diagnosis::{Context, Detector};
@@ -47,7 +47,7 @@ async fn main() -> Result<()> {
         let mut times = vec![];
         for _ in 0..7 {
             let started = Instant::now();
-            let (source, context) = (querier.at(NOW), Context::default());
+            let (source, context) = (diagnosis::source(&querier, NOW), Context::default());
             let found = Detector::default().examine(&source, &context, (time, NOW), None).await?.diagnosis;
             times.push(started.elapsed().as_millis());
             ensure!(found.findings.len() == incidents, "unexpected findings: {:?}", found.findings);

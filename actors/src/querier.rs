@@ -8,47 +8,53 @@
 //! execution (`sharing`).
 //!
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
-//! only schedules statements.
+//! (`scheduler`) only gives statements their slots. What takes more than a query, such as a [`trace`] or one
+//! of the [`pages`], is a function of a [`Querier`].
 
 mod admission;
-mod blocks;
+mod backend;
+pub mod blocks;
 mod cells;
-mod diagnosis;
-mod export;
+pub mod diagnosis;
+mod error;
+pub mod export;
 pub mod flame;
 pub mod pages;
-mod patterns;
+pub mod patterns;
 mod planning;
 mod rows;
 mod scheduler;
 mod sharing;
-mod sql;
-mod tail;
+pub mod tail;
 #[cfg(test)]
 mod tests;
 pub mod trace;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
-use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _};
-use metaflow_query::{Limits, Regexes, Request, Selection, Statement, StoreView, rollup::Freshness};
-use metaflow_quota::Principal;
+use metaflow_query::{
+    Compiled, Limits, Look, Options, Regexes, Request, Selection, Statement, rollup::Freshness,
+};
+use metaflow_quota::{Lease, Principal};
 use metaflow_schema::retention::Retention;
 use serde::de::DeserializeOwned;
 use tokio::{sync::mpsc, task::spawn_blocking, time::Instant};
 
 use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
-use crate::store::{self, Store, regions::MissingShards};
+use crate::store::regions::MissingShards;
 use crate::writer::{BeforeInsert, noop_before_insert};
-use admission::Admission;
-pub use admission::Ticket;
-pub use blocks::Blocks;
-pub use export::Exported;
-use rows::{Body, Chunk};
+pub use admission::{Admission, RULE_QUERIES_MAX, Ticket};
+use admission::{Pools, Workload};
+pub use backend::{BackendError, QueryBackend};
+pub use error::Error;
+use rows::Body;
 pub use rows::{Column, Rows};
-pub use tail::{NewRows, TailQuery};
+use scheduler::{Msg, Scheduler};
+use sharing::Query;
 
 /// Maximum result size. It bounds the memory of callers that collect all rows.
 const RESULT_BYTES_MAX: usize = 64 << 20;
@@ -56,160 +62,11 @@ const RESULT_BYTES_MAX: usize = 64 << 20;
 /// Chunks of a result that may wait for a slow reader before backpressure reaches ClickHouse.
 const CHUNKS_MAX: usize = 2;
 
-/// Queries that are compiled at a time. Most take under a millisecond, so this only limits the CPU and memory
-/// that expensive ones can take from ingestion.
-const COMPILING_MAX: usize = 2;
-
 /// How much of a result ClickHouse buffers in memory until the query ends; the rest spills to a file.
 const RESULT_BUFFER_BYTES: usize = 1 << 20;
 
 /// Extra time beyond the query timeout for ClickHouse to stop on its own before the call is abandoned.
 const GRACE: Duration = Duration::from_secs(2);
-
-/// Slots for alerting rules, in addition to the configured ones.
-pub const RULE_QUERIES_MAX: usize = 4;
-
-/// Whose slots a query takes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Workload {
-    Interactive,
-    Rules,
-}
-
-pub enum Msg {
-    /// Runs a statement, or queues it.
-    Run(Query),
-}
-
-/// A statement to run. It is canceled when the result receiver is dropped.
-pub struct Query {
-    sql: String,
-    settings: Vec<(&'static str, String)>,
-    chunks: mpsc::Sender<Chunk>,
-    deadline: Instant,
-    workload: Workload,
-    ticket: Arc<Ticket>,
-    missing: MissingShards,
-}
-
-/// A backend that runs read-only statements.
-pub trait QueryBackend: Send + Sync + 'static {
-    /// Runs `sql` with these settings and streams the response body. Dropping the stream cancels the query.
-    /// Regions that the result lacks are added to `missing` before the body starts.
-    fn select<'a>(
-        &'a self,
-        sql: &'a str,
-        settings: &'a [(&'static str, String)],
-        missing: &'a MissingShards,
-    ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send;
-
-    /// A unique value for [`store::MARK_SETTING`].
-    fn new_mark(&self) -> String {
-        String::new()
-    }
-
-    /// Returns once the canceled query with this mark has stopped working. Calls `on_overdue` if that takes
-    /// too long.
-    fn wait_for_canceled(
-        &self,
-        _mark: &str,
-        _on_overdue: impl Fn() + Send,
-    ) -> impl Future<Output = ()> + Send {
-        async {}
-    }
-
-    /// Whether the backend was just restarted to end an overdue query.
-    fn is_restarting(&self) -> bool {
-        false
-    }
-
-    /// Whether statements read several shards.
-    fn is_distributed(&self) -> bool {
-        false
-    }
-
-    /// See [`Store::known_view`].
-    fn known_view(&self) -> StoreView {
-        StoreView { is_one_region: true, ..StoreView::default() }
-    }
-
-    /// See [`Store::current_view`].
-    fn current_view(&self, _until: u32) -> impl Future<Output = StoreView> + Send {
-        async { self.known_view() }
-    }
-
-    /// The shards that statements would read completely now.
-    fn reachable_shards(&self) -> Vec<String> {
-        vec![]
-    }
-}
-
-/// Why the backend returned no result.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum BackendError {
-    /// The backend is currently unreachable.
-    #[error("ClickHouse is unreachable: {0}")]
-    Unavailable(String),
-    /// The backend returned an error; `code` is the ClickHouse error code.
-    #[error("{message}")]
-    Refused { code: u32, message: String },
-    #[error("the result exceeds {0} bytes")]
-    TooLarge(usize),
-}
-
-impl QueryBackend for Store {
-    fn new_mark(&self) -> String {
-        self.query_id()
-    }
-
-    async fn wait_for_canceled(&self, mark: &str, on_overdue: impl Fn() + Send) {
-        Self::wait_for_canceled(self, mark, on_overdue).await;
-    }
-
-    fn is_restarting(&self) -> bool {
-        Self::is_restarting(self)
-    }
-
-    fn is_distributed(&self) -> bool {
-        Self::is_distributed(self)
-    }
-
-    fn reachable_shards(&self) -> Vec<String> {
-        let (topology, missing) = (self.topology(), self.topology().missing_shards());
-        topology.shards().iter().map(ToString::to_string).filter(|name| !missing.contains(name)).collect()
-    }
-
-    fn known_view(&self) -> StoreView {
-        Self::known_view(self)
-    }
-
-    async fn current_view(&self, until: u32) -> StoreView {
-        Self::current_view(self, until).await
-    }
-
-    fn select<'a>(
-        &'a self,
-        sql: &'a str,
-        settings: &'a [(&'static str, String)],
-        missing: &'a MissingShards,
-    ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
-        self.query_shards(sql, settings, missing).map_err(|error| match error {
-            store::Error::Transient { code, message } | store::Error::Refused { code, message } => {
-                BackendError::Refused { code, message }
-            }
-            // After a timeout only the outcome of an insert is unknown.
-            store::Error::Unknown(message) if message.starts_with("Code: 159.") => {
-                BackendError::Refused { code: 159, message }
-            }
-            store::Error::Setup(message)
-            | store::Error::Unknown(message)
-            | store::Error::Unfinished(message) => BackendError::Unavailable(message),
-            // In a query, this is the code of `throwIf`.
-            store::Error::Fenced(message) => BackendError::Refused { code: 395, message },
-            store::Error::TooLarge(bytes) => BackendError::TooLarge(bytes),
-        })
-    }
-}
 
 /// Limits that apply to all queries.
 #[derive(Debug, Clone)]
@@ -225,36 +82,7 @@ pub struct Config {
     pub cache_bytes: usize,
 }
 
-/// Why a query failed.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error(transparent)]
-    Refused(#[from] metaflow_query::Error),
-    #[error("too many queries: {running} running and {waiting} queued; try again later")]
-    Busy { running: usize, waiting: usize },
-    #[error("{principal} sent a query that ClickHouse could not cancel, and may query again in {seconds} s")]
-    Suspended { principal: Principal, seconds: u64 },
-    #[error("the query was killed")]
-    Killed,
-    #[error(
-        "the query timed out after {0:?}: it is too expensive, or the node or ClickHouse is overloaded or \
-         slow to store recent rows; narrow its time range, raise query.timeout, or run `metaflow doctor`"
-    )]
-    TimedOut(Duration),
-    #[error("the query exceeds a resource limit: {0}; narrow its time range or set a LIMIT")]
-    TooLarge(String),
-    #[error(
-        "{0:?} is neither a trace ID nor a row ID (start_time, agent_id, flow_id, observation_point, \
-         req_tcp_seq, resp_tcp_seq, request_id, joined by -)"
-    )]
-    InvalidTraceSeed(String),
-    #[error("{0}")]
-    Unavailable(String),
-    #[error("ClickHouse query failed: {0}")]
-    Store(String),
-}
-
-/// Handle to the querier. Clones share the same limits.
+/// Admits queries and runs their statements. Clones share the same limits.
 pub struct Querier<S> {
     mailbox: Mailbox<Msg>,
     source: Arc<S>,
@@ -265,11 +93,10 @@ pub struct Querier<S> {
     /// If set, it applies to all statements together. Otherwise each has the whole timeout.
     deadline: Option<Instant>,
     demand: Demand,
-    flush_names: BeforeInsert,
     workload: Workload,
     missing: MissingShards,
     /// What the results since [`Querier::recording`] are subject to.
-    freshness: Arc<std::sync::Mutex<Freshness>>,
+    freshness: Arc<Mutex<Freshness>>,
     started: Instant,
 }
 
@@ -284,7 +111,6 @@ impl<S> Clone for Querier<S> {
             ticket: Arc::clone(&self.ticket),
             deadline: self.deadline,
             demand: self.demand.clone(),
-            flush_names: Arc::clone(&self.flush_names),
             workload: self.workload,
             missing: self.missing.clone(),
             freshness: Arc::clone(&self.freshness),
@@ -317,15 +143,31 @@ impl<S: QueryBackend> Querier<S> {
             deadline: None,
             config,
             demand,
-            flush_names,
             workload: Workload::Interactive,
             missing: MissingShards::default(),
             freshness: Arc::default(),
             started: Instant::now(),
         };
+        let scheduler = Scheduler {
+            source: Arc::clone(&querier.source),
+            admission: Arc::clone(&querier.admission),
+            demand: querier.demand.clone(),
+            flush_names,
+            timeout: querier.config.timeout,
+        };
         // After a restart, pending callers get an error and retry.
-        supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
+        supervisor.start_actor("querier", scheduler, &querier.mailbox, || ()).await?;
         Ok(querier)
+    }
+
+    /// A handle for one query, whose work is charged to `principal`.
+    pub fn admit(&self, principal: Principal, text: &str) -> Self {
+        Self { ticket: self.admission.admit(principal, text), ..self.clone() }
+    }
+
+    /// A handle for one evaluation of a rule, which never waits for interactive queries.
+    pub fn for_rule(&self, principal: Principal) -> Self {
+        Self { workload: Workload::Rules, ..self.admit(principal, "a rule") }
     }
 
     /// A handle whose queries record the regions that their results lack in `missing`, and their
@@ -334,14 +176,63 @@ impl<S: QueryBackend> Querier<S> {
         Self { missing: missing.clone(), freshness: Arc::default(), ..self.clone() }
     }
 
-    /// The actor's mailbox, for stopping it or injecting a failure in tests.
-    pub fn mailbox(&self) -> &Mailbox<Msg> {
-        &self.mailbox
+    /// What the results of this handle's queries are subject to.
+    pub fn freshness(&self) -> Freshness {
+        lock(&self.freshness).clone()
+    }
+
+    pub fn ticket(&self) -> Arc<Ticket> {
+        Arc::clone(&self.ticket)
+    }
+
+    pub fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     /// How far back this node takes the tables to reach.
     pub fn retention(&self) -> Retention {
         self.config.retention
+    }
+
+    /// Waits for the right to evaluate on a thread, which must hold the lease until it ends.
+    pub async fn evaluator(&self) -> Result<Lease, Error> {
+        self.admission.acquire(&self.ticket, &self.pools().evaluators).await
+    }
+
+    /// Runs a SQL query. The backend determines `is_distributed`. A list of the latest rows may take several
+    /// attempts; see [`Look`].
+    pub async fn query<R: DeserializeOwned>(
+        &self,
+        text: &str,
+        request: &Request<'_>,
+    ) -> Result<Rows<R>, Error> {
+        self.ticket.set_text(text);
+        let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
+        let is_distributed = self.source.is_distributed();
+        let is_rule = self.workload == Workload::Rules;
+        // For a rule, the added lower bound would also cut off the rows after its evaluation time.
+        let mut look = (!is_rule).then(Look::default);
+        let querier = &self.for_one_query();
+        loop {
+            let (sql, database, timezone) =
+                (text.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
+            let compile = move |store| {
+                let (database, timezone) = (database.as_deref(), timezone.as_deref());
+                let request = Request { database, now_seconds, timezone, is_distributed };
+                metaflow_query::compile_for(&sql, &request, store, Options { ends_ranges_now: is_rule, look })
+            };
+            let run = |compiled| async move {
+                let narrowed = if let Compiled::Select(it) = &compiled { it.narrowed } else { None };
+                Ok((querier.run_compiled(compiled).await?, narrowed))
+            };
+            let (mut rows, narrowed) = planning::run(querier, text, now_seconds, compile, run).await?;
+            let Some(narrowed) = narrowed else { return Ok(rows) };
+            let found = rows.count().await?;
+            if narrowed.is_complete(found) {
+                return Ok(rows);
+            }
+            look = narrowed.widen(found);
+        }
     }
 
     /// Runs a selection. `now_seconds` is the end of an open time range.
@@ -350,10 +241,7 @@ impl<S: QueryBackend> Querier<S> {
         selection: Selection,
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
-        let request = Request { is_distributed: self.source.is_distributed(), ..request_at(now_seconds) };
-        let needs = self.needs(&selection.table.text, now_seconds);
-        self.plan_and_run(&needs, move |store| selection.compile_with(&request, store), |it| self.run(it))
-            .await
+        planning::run_selection(self, selection, now_seconds, |statement| self.run(statement)).await
     }
 
     /// Runs a selection and collects its rows.
@@ -365,6 +253,36 @@ impl<S: QueryBackend> Querier<S> {
         self.select(selection, now_seconds).await?.collect().await
     }
 
+    /// A handle whose statements share one timeout. A query may check its patterns, and take several
+    /// attempts.
+    fn for_one_query(&self) -> Self {
+        Self { deadline: Some(self.deadline()), ..self.clone() }
+    }
+
+    /// When a statement that is submitted now is abandoned.
+    fn deadline(&self) -> Instant {
+        self.deadline.unwrap_or_else(|| Instant::now() + self.config.timeout + GRACE)
+    }
+
+    fn record_freshness(&self, statement: &Statement) {
+        let mut freshness = Freshness {
+            seconds: statement.seconds.clone(),
+            retained: statement.retained.clone(),
+            ..statement.freshness.clone().unwrap_or_default()
+        };
+        freshness.warnings.extend(statement.dropped.clone());
+        lock(&self.freshness).merge(freshness);
+    }
+
+    fn pools(&self) -> &Pools {
+        self.admission.pools(self.workload)
+    }
+
+    /// The compilation context for statements that name their table and use Unix time.
+    fn request(&self, now_seconds: u32) -> Request<'static> {
+        Request { is_distributed: self.source.is_distributed(), ..Request::at(now_seconds) }
+    }
+
     /// Runs parsing or compilation on a blocking thread.
     async fn compile<T: Send + 'static>(
         &self,
@@ -372,7 +290,7 @@ impl<S: QueryBackend> Querier<S> {
     ) -> Result<T, Error> {
         let pool = &self.pools().compilers;
         let deadline = self.deadline().min(Instant::now() + self.config.timeout);
-        let permit = tokio::time::timeout_at(deadline, self.acquire(pool)).await;
+        let permit = tokio::time::timeout_at(deadline, self.admission.acquire(&self.ticket, pool)).await;
         let permit = permit.map_err(|_| admission::busy(pool))??;
         let compiled = spawn_blocking(move || {
             // Held here, because the thread keeps working when the caller disconnects.
@@ -380,6 +298,22 @@ impl<S: QueryBackend> Querier<S> {
             work()
         });
         Ok(compiled.await.map_err(|error| Error::Unavailable(format!("failed to compile: {error}")))??)
+    }
+
+    async fn run_compiled<R: DeserializeOwned>(&self, compiled: Compiled) -> Result<Rows<R>, Error> {
+        match compiled {
+            Compiled::Select(statement) => self.run(statement).await,
+            Compiled::Catalog { columns, rows, more: None } => Ok(Rows::from_catalog(columns, &rows, None)),
+            Compiled::Catalog { columns, rows, more: Some(more) } => match self.run(more).await {
+                Ok(more) => Ok(Rows::from_catalog(columns, &rows, Some(more))),
+                // The catalog's rows are still useful on their own.
+                Err(error) => {
+                    let mut rows = Rows::from_catalog(columns, &rows, None);
+                    rows.notes.push(format!("attributes are missing: {error}"));
+                    Ok(rows)
+                }
+            },
+        }
     }
 
     async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
@@ -464,31 +398,8 @@ impl<S: QueryBackend> Querier<S> {
         }
         settings
     }
-
-    fn map_error(&self, error: BackendError) -> Error {
-        match error {
-            unavailable @ BackendError::Unavailable(_) => Error::Unavailable(unavailable.to_string()),
-            too_large @ BackendError::TooLarge(_) => Error::TooLarge(too_large.to_string()),
-            BackendError::Refused { code, message } => match code {
-                // TIMEOUT_EXCEEDED, TOO_SLOW.
-                159 | 160 => Error::TimedOut(self.config.timeout),
-                // MEMORY_LIMIT_EXCEEDED.
-                241 => Error::TooLarge(format!("{message} (see query.memory and store.memory)")),
-                // TOO_MANY_ROWS, TOO_MANY_BYTES, TOO_MANY_ROWS_OR_BYTES.
-                158 | 307 | 396 => Error::TooLarge(message),
-                // TOO_DEEP_SUBQUERIES, TOO_DEEP_AST, TOO_BIG_AST, TOO_DEEP_RECURSION.
-                162 | 167 | 168 | 306 => Error::TooLarge(message),
-                // TOO_MANY_SIMULTANEOUS_QUERIES: the server is shared with other clients.
-                // ALL_CONNECTION_TRIES_FAILED: a shard of a ClickHouse cluster is down.
-                202 | 279 => Error::Unavailable(message),
-                _ => metaflow_query::Error::from_engine(code, &message)
-                    .map_or(Error::Store(message), Error::Refused),
-            },
-        }
-    }
 }
 
-/// The compilation context for selections, which name their table and use Unix time.
-fn request_at(now_seconds: u32) -> Request<'static> {
-    Request { database: None, now_seconds, timezone: None, is_distributed: false }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -18,7 +18,7 @@ use std::{convert::Infallible, ops::Range, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
-use metaflow_query::rollup::table_name;
+use metaflow_counting::sql::table_name;
 use metaflow_schema::{ddl::record_shared_names, tables::rollup::PROGRESS};
 use metaflow_testkit::{Node, Store, cluster, free_port, tail, wait_for};
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
@@ -11,12 +11,24 @@ use metaflow_quota::{Lease, Pool, Principal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{COMPILING_MAX, Config, Error, Querier, QueryBackend, RULE_QUERIES_MAX, Workload};
+use super::{Config, Error, lock};
 
+/// Slots for alerting rules, in addition to the configured ones.
+pub const RULE_QUERIES_MAX: usize = 4;
+/// Queries that are compiled at a time. Most take under a millisecond, so this only limits the CPU and memory
+/// that expensive ones can take from ingestion.
+pub(super) const COMPILING_MAX: usize = 2;
 /// Only a restart of ClickHouse ends an overdue statement, so its principal must not be able to repeat it.
 const SUSPENSION: Duration = Duration::from_secs(600);
 /// How much of a query's text is listed.
 const TEXT_BYTES_MAX: usize = 2_048;
+
+/// Whose slots a query takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Workload {
+    Interactive,
+    Rules,
+}
 
 /// A query in progress. It is listed for as long as a handle, a thread or a statement works for it.
 #[derive(Debug)]
@@ -28,16 +40,17 @@ pub struct Ticket {
     pub(super) killed: CancellationToken,
 }
 
-pub(super) struct Admission {
+/// The queries in progress, and their pools.
+pub struct Admission {
     /// By [`Workload`].
-    pub(super) pools: [Pools; 2],
+    pools: [Pools; 2],
     registry: Mutex<Registry>,
 }
 
 pub(super) struct Pools {
     pub(super) compilers: Pool,
     /// Threads that evaluate PromQL, LogQL or TraceQL, each with its own memory limit.
-    evaluators: Pool,
+    pub(super) evaluators: Pool,
     pub(super) statements: Pool,
 }
 
@@ -58,7 +71,7 @@ impl Ticket {
         lock(&self.text).clone()
     }
 
-    pub fn set_text(&self, text: &str) {
+    pub(super) fn set_text(&self, text: &str) {
         *lock(&self.text) = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
     }
 
@@ -95,67 +108,49 @@ impl Admission {
         registry.suspended_until.retain(|_, until| *until > now);
         registry
     }
-}
 
-impl<S: QueryBackend> Querier<S> {
-    /// A handle for one query, whose work is charged to `principal`.
-    pub fn admit(&self, principal: Principal, text: &str) -> Self {
-        let mut registry = self.admission.registry();
+    pub(super) fn admit(&self, principal: Principal, text: &str) -> Arc<Ticket> {
+        let mut registry = self.registry();
         registry.last_id += 1;
         let ticket = Ticket::new(registry.last_id, principal);
         ticket.set_text(text);
         registry.tickets.push(Arc::downgrade(&ticket));
-        Self { ticket, ..self.clone() }
-    }
-
-    /// A handle for one evaluation of a rule, which never waits for interactive queries.
-    pub fn for_rule(&self, principal: Principal) -> Self {
-        Self { workload: Workload::Rules, ..self.admit(principal, "a rule") }
-    }
-
-    pub fn ticket(&self) -> Arc<Ticket> {
-        Arc::clone(&self.ticket)
+        ticket
     }
 
     /// The queries in progress, oldest first.
     pub fn tickets(&self) -> Vec<Arc<Ticket>> {
-        self.admission.registry().tickets.iter().filter_map(Weak::upgrade).collect()
+        self.registry().tickets.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// The principals that may not query, because ClickHouse could not cancel a statement of theirs.
     pub fn suspended(&self) -> BTreeSet<Principal> {
-        self.admission.registry().suspended_until.keys().cloned().collect()
+        self.registry().suspended_until.keys().cloned().collect()
     }
 
     /// Number of running interactive statements.
     pub fn running(&self) -> usize {
-        self.admission.pools[Workload::Interactive as usize].statements.used()
+        self.pools(Workload::Interactive).statements.used()
     }
 
     /// Number of queued interactive statements and evaluations.
     pub fn waiting(&self) -> usize {
-        let Pools { compilers: _, evaluators, statements } =
-            &self.admission.pools[Workload::Interactive as usize];
+        let Pools { compilers: _, evaluators, statements } = self.pools(Workload::Interactive);
         evaluators.waiting() + statements.waiting()
     }
 
-    /// Waits for the right to evaluate on a thread, which must hold the lease until it ends.
-    pub async fn evaluator(&self) -> Result<Lease, Error> {
-        self.acquire(&self.pools().evaluators).await
+    pub(super) fn pools(&self, workload: Workload) -> &Pools {
+        &self.pools[workload as usize]
     }
 
-    pub(super) fn pools(&self) -> &Pools {
-        &self.admission.pools[self.workload as usize]
-    }
-
-    pub(super) async fn acquire(&self, pool: &Pool) -> Result<Lease, Error> {
-        let principal = &self.ticket.principal;
-        let until = self.admission.registry().suspended_until.get(principal).copied();
+    pub(super) async fn acquire(&self, ticket: &Ticket, pool: &Pool) -> Result<Lease, Error> {
+        let principal = &ticket.principal;
+        let until = self.registry().suspended_until.get(principal).copied();
         if let Some(until) = until {
             let seconds = until.duration_since(Instant::now()).as_secs() + 1;
             return Err(Error::Suspended { principal: principal.clone(), seconds });
         }
-        self.ticket.until_killed(pool.acquire(principal)).await?.ok_or_else(|| busy(pool))
+        ticket.until_killed(pool.acquire(principal)).await?.ok_or_else(|| busy(pool))
     }
 
     /// Kills a principal's queries, and refuses its next ones.
@@ -164,15 +159,11 @@ impl<S: QueryBackend> Querier<S> {
             return;
         }
         tracing::warn!(%principal, "suspending the queries of a client");
-        self.admission.registry().suspended_until.insert(principal.clone(), Instant::now() + SUSPENSION);
+        self.registry().suspended_until.insert(principal.clone(), Instant::now() + SUSPENSION);
         self.tickets().iter().filter(|it| it.principal == *principal).for_each(|ticket| ticket.kill());
     }
 }
 
 pub(super) fn busy(pool: &Pool) -> Error {
     Error::Busy { running: pool.used(), waiting: pool.waiting() }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,11 +4,11 @@
 //! type and values. Those of a nullable column follow a byte per row that marks the nulls.
 
 use metaflow_query::{
-    Request, Statement,
+    Statement,
     language::{Block, Column, Read},
 };
 
-use super::{Error, Querier, QueryBackend, request_at, rows::Body};
+use super::{Error, Querier, QueryBackend, planning, rows::Body};
 
 /// A result that is being received.
 #[derive(Debug, Default)]
@@ -20,26 +20,26 @@ pub struct Blocks {
     start: usize,
 }
 
-impl<S: QueryBackend> Querier<S> {
-    /// Like [`Self::select`], for results that have only numbers and strings.
-    pub async fn read_blocks(&self, read: Read, now_seconds: u32) -> Result<Blocks, Error> {
-        let request = Request { is_distributed: self.source.is_distributed(), ..request_at(now_seconds) };
-        match read {
-            Read::Statement(statement) => self.open_blocks(*statement).await,
-            Read::Selection(selection) => {
-                let needs = self.needs(&selection.table.text, now_seconds);
-                let compile = move |store| selection.compile_with(&request, store);
-                self.plan_and_run(&needs, compile, |statement| self.open_blocks(statement)).await
-            }
+/// Like [`Querier::select`], for results that have only numbers and strings.
+pub async fn read(
+    querier: &Querier<impl QueryBackend>,
+    read: Read,
+    now_seconds: u32,
+) -> Result<Blocks, Error> {
+    match read {
+        Read::Statement(statement) => open(querier, *statement).await,
+        Read::Selection(selection) => {
+            planning::run_selection(querier, *selection, now_seconds, |statement| open(querier, statement))
+                .await
         }
     }
+}
 
-    /// Returns once the statement has run.
-    async fn open_blocks(&self, statement: Statement) -> Result<Blocks, Error> {
-        let mut blocks = Blocks::new(self.start_statement(&statement, "Native").await?);
-        blocks.fill(1).await?;
-        Ok(blocks)
-    }
+/// Returns once the statement has run.
+async fn open(querier: &Querier<impl QueryBackend>, statement: Statement) -> Result<Blocks, Error> {
+    let mut blocks = Blocks::new(querier.start_statement(&statement, "Native").await?);
+    blocks.fill(1).await?;
+    Ok(blocks)
 }
 
 impl Blocks {

@@ -20,20 +20,22 @@ use std::{
     collections::{BTreeSet, HashSet},
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash},
     ops::Range,
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
-use metaflow_query::{Compiled, Coverage, Statement, StoreView, compile_with, names::fingerprints};
+use metaflow_query::{Compiled, Coverage, Request, Statement, StoreView, compile_with, names::fingerprints};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, value::RawValue};
-use tokio::{sync::Mutex, task::spawn_blocking};
+use tokio::task::spawn_blocking;
 
-use super::{Error, Querier, QueryBackend, request_at};
+use super::{Error, Querier, QueryBackend, lock, planning};
 use crate::store::regions::MissingShards;
-pub(super) use breakdown::{Breakdown, CLIENT, Cell, Figures, Measure, PROTOCOL, Period, SERVER, step_for};
-use cache::{Cache, Loaded, Version};
+pub(super) use breakdown::{Breakdown, CLIENT, Cell, Figures, Measure, PROTOCOL, Period, SERVER, UNFILTERED};
+use cache::{Cache, Loaded, Turns, Version};
 use level::Level;
 use loader::{Loader, Windows};
+pub(super) use window::Sums;
+use window::Window;
 
 /// What the readers of a node share.
 pub(super) struct Shared {
@@ -41,6 +43,7 @@ pub(super) struct Shared {
     /// The results of statements, by their SQL. They have a part of their own, so that they evict no windows.
     results: Cache<String, Vec<Box<RawValue>>>,
     names: Mutex<Names>,
+    name_checks: Turns<()>,
 }
 
 /// Notices when names change, which windows have in place of IDs.
@@ -82,6 +85,7 @@ impl Shared {
             windows: Windows::new(bytes_max / 8 * 7),
             results: Cache::new(bytes_max / 8),
             names: Mutex::default(),
+            name_checks: Turns::new(),
         }
     }
 }
@@ -89,7 +93,7 @@ impl Shared {
 impl<S: QueryBackend> Reader<S> {
     pub(super) async fn new(querier: &Querier<S>, now: u32) -> Result<Self, Error> {
         let reachable = querier.source.reachable_shards();
-        let view = querier.view(&querier.needs("application_map", now)).await;
+        let view = planning::view(querier, "application_map", now).await;
         let name_changes = name_changes(querier, view.counted_until(now)).await?;
         Ok(Self { querier: querier.clone(), now, view, name_changes, reachable })
     }
@@ -118,24 +122,36 @@ impl<S: QueryBackend> Reader<S> {
             plan = self.plan(&breakdown.period, |range| breakdown.sql(range, true)).await?;
         }
         let folded = match Level::serving(breakdown) {
-            Some(level) => Box::pin(self.fold(level, breakdown, &plan.coverage)).await,
-            None => Ok(None),
+            Some(level) => Some(Box::pin(self.fold(level, breakdown, &plan.coverage)).await),
+            None => None,
         };
         let mut cells = match folded {
-            Ok(Some(cells)) => cells,
             // Unlike a window, the breakdown's own result is limited to the busiest groups.
-            Ok(None) | Err(Error::TooLarge(_)) => {
+            None | Some(Err(Error::TooLarge(_))) => {
                 let has_lasting_names = level::has_only_lasting_names(breakdown);
                 let version =
                     self.version(&plan.coverage.seconds, (!has_lasting_names).then(|| self.counted_until()));
                 let rows: Vec<Vec<Value>> = self.cached_rows(&plan.sql, version).await?;
                 rows.into_iter().map(|row| breakdown.cell(row)).collect::<Result<_, _>>()?
             }
-            Err(error) => return Err(error),
+            Some(cells) => cells?,
         };
         cells.sort_unstable_by(|one, other| one.rank().cmp(&other.rank()));
         cells.truncate(breakdown.limit);
         Ok(Cells { cells, plan })
+    }
+
+    /// The windows of all services in whole minutes, each with the start of its step, the oldest first.
+    pub(super) async fn attempts(
+        &self,
+        seconds: Range<u32>,
+        step: u32,
+    ) -> Result<Vec<(u32, Arc<Window>)>, Error> {
+        let all = Breakdown::new(&Period::new(seconds), &UNFILTERED, 1);
+        let breakdown = Breakdown { step: Some(step), ..all.by(&[SERVER], Measure::Requests) };
+        let plan = self.plan(&breakdown.period, |range| breakdown.sql(range, true)).await?;
+        self.querier.record_freshness(&plan.statement);
+        Loader::new(self, &level::ATTEMPTS, &breakdown, &plan.coverage).windows().await
     }
 
     /// Plans the query that `sql` makes of a condition on the time.
@@ -148,10 +164,13 @@ impl<S: QueryBackend> Reader<S> {
         let within = |Range { start, end }: &Range<u32>| format!("time >= {start} AND time < {end}");
         // With an end, a range that reaches the present would be said to be rounded.
         let text = sql(&if end > self.now { format!("time >= {start}") } else { within(&period.seconds) });
-        let request = request_at(self.now);
+        let request = Request::at(self.now);
         let view = self.view.clone();
-        let compiled =
-            self.querier.compile(move || compile_with(&text, &request, view)).await.map_err(unplaced)?;
+        let compiled = self
+            .querier
+            .compile(move || compile_with(&text, &request, view))
+            .await
+            .map_err(Error::unplaced)?;
         let Compiled::Select(statement) = compiled else { return Err(unexpected("no SELECT")) };
         let coverage = statement.coverage.clone().ok_or_else(|| unexpected("no time range"))?;
         Ok(Plan { sql: sql(&within(&coverage.seconds)), coverage, statement })
@@ -172,7 +191,7 @@ impl<S: QueryBackend> Reader<S> {
         level: &'static Level,
         breakdown: &Breakdown,
         coverage: &Coverage,
-    ) -> Result<Option<Vec<Cell>>, Error> {
+    ) -> Result<Vec<Cell>, Error> {
         let windows = Loader::new(self, level, breakdown, coverage).windows().await?;
         let breakdown = breakdown.clone();
         let lease = self.querier.evaluator().await?;
@@ -180,22 +199,20 @@ impl<S: QueryBackend> Reader<S> {
             let _lease = lease;
             fold::cells(level, &breakdown, &windows)
         });
-        cells
-            .await
-            .map(Some)
-            .map_err(|error| Error::Unavailable(format!("failed to add up windows: {error}")))
+        cells.await.map_err(|error| Error::Unavailable(format!("failed to add up windows: {error}")))
     }
 
     async fn cached_rows<R: DeserializeOwned>(&self, sql: &str, version: Version) -> Result<Vec<R>, Error> {
         let cache = &self.querier.shared.results;
         let key = sql.to_owned();
-        let turn = self.querier.ticket.until_killed(cache.turns.take(key.clone())).await?;
+        let turn = cache.turns.take(&self.querier, key.clone()).await?;
         let loaded = match cache.get(&key, version) {
             Some(loaded) => loaded,
             None => {
                 let missing = MissingShards::default();
                 let querier = self.querier.recording(&missing);
-                let mut rows = Box::pin(querier.query(sql, &request_at(self.now))).await.map_err(unplaced)?;
+                let mut rows =
+                    Box::pin(querier.query(sql, &Request::at(self.now))).await.map_err(Error::unplaced)?;
                 let content: Vec<Box<RawValue>> = rows.collect().await?;
                 let bytes = content.iter().map(|row| row.get().len() + 2 * size_of_val(row)).sum::<usize>();
                 let loaded = Arc::new(Loaded { content, missing: missing.names() });
@@ -224,23 +241,17 @@ impl<S: QueryBackend> Reader<S> {
 
 /// How often names have changed. They are compared once for each counted end.
 async fn name_changes<S: QueryBackend>(querier: &Querier<S>, counted_until: i64) -> Result<u64, Error> {
-    let mut names = querier.ticket.until_killed(querier.shared.names.lock()).await?;
-    if names.checked_at != Some(counted_until) {
+    let shared = &querier.shared;
+    let _turn = shared.name_checks.take(querier, ()).await?;
+    if lock(&shared.names).checked_at != Some(counted_until) {
         let querier = querier.recording(&MissingShards::default());
         let rows: Vec<(u64,)> = querier.run(fingerprints()).await?.collect().await?;
         let fingerprints = HashSet::from_iter(rows.into_iter().map(|(fingerprint,)| fingerprint));
+        let mut names = lock(&shared.names);
         let changes = names.changes + u64::from(!names.fingerprints.is_subset(&fingerprints));
         *names = Names { checked_at: Some(counted_until), fingerprints, changes };
     }
-    Ok(names.changes)
-}
-
-/// The user has not seen the SQL that an error points into.
-fn unplaced(error: Error) -> Error {
-    match error {
-        Error::Refused(error) => Error::Refused(error.unplaced()),
-        other => other,
-    }
+    Ok(lock(&shared.names).changes)
 }
 
 fn unexpected(reason: impl std::fmt::Display) -> Error {

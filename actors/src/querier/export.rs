@@ -2,7 +2,7 @@
 
 use metaflow_query::{Export, Format, Statement};
 
-use super::{Error, Querier, QueryBackend, RESULT_BYTES_MAX, planning::Planned};
+use super::{Error, Querier, QueryBackend, RESULT_BYTES_MAX, planning};
 
 /// A complete result.
 #[derive(Debug)]
@@ -13,24 +13,27 @@ pub struct Exported {
     pub notes: Vec<String>,
 }
 
-impl<S: QueryBackend> Querier<S> {
-    pub async fn export(&self, export: Export, now_seconds: u32) -> Result<Exported, Error> {
-        let is_distributed = self.source.is_distributed();
-        let needs = self.needs(&format!("{} {:?}", export.sql, export.parameters), now_seconds);
-        let compile = move |store| export.compile(now_seconds, is_distributed, store);
-        let querier = self.for_one_query();
-        querier.plan_and_run(&needs, compile, |(statement, format)| querier.encode(statement, format)).await
-    }
-
-    async fn encode(&self, statement: Statement, format: Format) -> Result<Exported, Error> {
-        let body = self.start_statement(&statement, format.name).await?;
-        // A format may be far larger than the data that ClickHouse has measured.
-        Ok(Exported { format, content: body.collect(RESULT_BYTES_MAX).await?, notes: statement.notes })
-    }
+pub async fn run(
+    querier: &Querier<impl QueryBackend>,
+    export: Export,
+    now_seconds: u32,
+) -> Result<Exported, Error> {
+    let is_distributed = querier.source.is_distributed();
+    let text = format!("{} {:?}", export.sql, export.parameters);
+    let compile = move |store| export.compile(now_seconds, is_distributed, store);
+    let querier = querier.for_one_query();
+    planning::run(&querier, &text, now_seconds, compile, |(statement, format)| {
+        encode(&querier, statement, format)
+    })
+    .await
 }
 
-impl Planned for (Statement, Format) {
-    fn reads_rollups(&self) -> bool {
-        self.0.reads_rollups()
-    }
+async fn encode(
+    querier: &Querier<impl QueryBackend>,
+    statement: Statement,
+    format: Format,
+) -> Result<Exported, Error> {
+    let body = querier.start_statement(&statement, format.name).await?;
+    // A format may be far larger than the data that ClickHouse has measured.
+    Ok(Exported { format, content: body.collect(RESULT_BYTES_MAX).await?, notes: statement.notes })
 }

@@ -5,9 +5,12 @@
 
 use std::collections::HashMap;
 
-use metaflow_query::selection::{Aggregate, Predicate, Selection, TimeRange, field};
+use metaflow_query::{
+    Request,
+    selection::{Aggregate, Predicate, Selection, TimeRange, field},
+};
 
-use super::{Error, Querier, QueryBackend, request_at};
+use super::{Error, Querier, QueryBackend};
 
 /// Maximum distinct stacks per result.
 const STACKS_MAX: usize = 20_000;
@@ -125,17 +128,19 @@ impl FlameGraph {
     }
 }
 
-impl<S: QueryBackend> Querier<S> {
-    /// Queries a flame graph. If there are no stacks, it contains only the root.
-    pub async fn flame(&self, query: &FlameQuery, now_seconds: u32) -> Result<FlameGraph, Error> {
-        let owned = query.clone();
-        let selection = self.compile(move || selection(&owned, now_seconds)).await?;
-        let rows: Vec<(String, u64)> = self.select_all(selection, now_seconds).await?;
-        let root = if query.process.is_empty() { "Total" } else { &query.process };
-        let mut flame = FlameGraph::new(root, rows.iter().map(|(folded, time)| (folded.as_str(), *time)));
-        flame.truncated = rows.len() >= STACKS_MAX;
-        Ok(flame)
-    }
+/// Queries a flame graph. If there are no stacks, it contains only the root.
+pub async fn read(
+    querier: &Querier<impl QueryBackend>,
+    query: &FlameQuery,
+    now_seconds: u32,
+) -> Result<FlameGraph, Error> {
+    let owned = query.clone();
+    let selection = querier.compile(move || selection(&owned, now_seconds)).await?;
+    let rows: Vec<(String, u64)> = querier.select_all(selection, now_seconds).await?;
+    let root = if query.process.is_empty() { "Total" } else { &query.process };
+    let mut flame = FlameGraph::new(root, rows.iter().map(|(folded, time)| (folded.as_str(), *time)));
+    flame.truncated = rows.len() >= STACKS_MAX;
+    Ok(flame)
 }
 
 fn selection(query: &FlameQuery, now_seconds: u32) -> Result<Selection, metaflow_query::Error> {
@@ -155,7 +160,7 @@ fn selection(query: &FlameQuery, now_seconds: u32) -> Result<Selection, metaflow
     if filter.trim().is_empty() {
         Ok(selection)
     } else {
-        selection.sql_filter(filter, &request_at(now_seconds))
+        selection.sql_filter(filter, &Request::at(now_seconds))
     }
 }
 
@@ -201,7 +206,7 @@ mod tests {
         let sql = |process: &str, filter: &str| {
             let query =
                 FlameQuery { process: process.into(), filter: filter.into(), ..FlameQuery::default() };
-            selection(&query, 0)?.compile(&request_at(0)).map(|statement| statement.sql)
+            selection(&query, 0)?.compile(&Request::at(0)).map(|statement| statement.sql)
         };
         assert!(sql("x' OR 'a' = 'a", "").unwrap().contains(r"'x\' OR \'a\' = \'a'"));
         assert!(sql("nginx", "pid = 7 OR pid = 8").is_ok());

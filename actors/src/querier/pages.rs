@@ -10,11 +10,8 @@ use metaflow_api::{
     common::{Caveats, PageRequest},
     services::Page,
 };
-use metaflow_query::{
-    Position,
-    filter::{Filter, Scope, scan::Scan},
-    view::WINDOW_SECONDS,
-};
+use metaflow_counting::view::WINDOW_SECONDS;
+use metaflow_query::filter::{Filter, Scope, scan::Scan};
 
 use super::{
     Error, Querier, QueryBackend,
@@ -37,12 +34,7 @@ pub struct Pages<S> {
 
 impl<S: QueryBackend> Pages<S> {
     pub async fn new(querier: &Querier<S>, request: &PageRequest, now: u32) -> Result<Self, Error> {
-        let refuse = |message: &str| metaflow_query::Error {
-            message: message.to_owned(),
-            position: Position::NONE,
-            hint: String::new(),
-        };
-        let mut period = Period::new(request.range(now).map_err(refuse)?);
+        let mut period = Period::new(request.range(now).map_err(metaflow_query::Error::new)?);
         if request.from.is_none() {
             period.length = request.last.unwrap_or(PageRequest::LAST_DEFAULT);
             // Otherwise the first window would be another one every second.

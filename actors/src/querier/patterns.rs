@@ -4,28 +4,30 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use metaflow_api::patterns::{LogPattern, LogPatterns};
 use metaflow_query::{
-    Selection, patterns,
+    Request, Selection, patterns,
     selection::{Aggregate, field},
 };
 
-use super::{Error, Querier, QueryBackend, request_at};
+use super::{Error, Querier, QueryBackend};
 
 /// Such a result has a few megabytes.
 const SHAPES_MAX: usize = 20_000;
 const PATTERNS_MAX: usize = 500;
 
-impl<S: QueryBackend> Querier<S> {
-    /// `filter` is a SQL condition. The caller fills in `partial`.
-    pub async fn log_patterns(&self, filter: String, now_seconds: u32) -> Result<LogPatterns, Error> {
-        let selection = Selection::new("logs")
-            .group_by([patterns::shape(), field("auto_service"), field("level_str")])
-            .select([Aggregate::Count, Aggregate::Min("time".into())])
-            .order_by_descending(Aggregate::Count)
-            .limit(SHAPES_MAX as u64);
-        let selection = self.compile(move || selection.sql_filter(&filter, &request_at(now_seconds))).await?;
-        let shapes = self.select_all(selection, now_seconds).await?;
-        self.compile(move || Ok(mine(&shapes))).await
-    }
+/// `filter` is a SQL condition. The caller fills in `partial`.
+pub async fn read(
+    querier: &Querier<impl QueryBackend>,
+    filter: String,
+    now_seconds: u32,
+) -> Result<LogPatterns, Error> {
+    let selection = Selection::new("logs")
+        .group_by([patterns::shape(), field("auto_service"), field("level_str")])
+        .select([Aggregate::Count, Aggregate::Min("time".into())])
+        .order_by_descending(Aggregate::Count)
+        .limit(SHAPES_MAX as u64);
+    let selection = querier.compile(move || selection.sql_filter(&filter, &Request::at(now_seconds))).await?;
+    let shapes = querier.select_all(selection, now_seconds).await?;
+    querier.compile(move || Ok(mine(&shapes))).await
 }
 
 fn mine(shapes: &[LogPattern]) -> LogPatterns {

@@ -8,23 +8,39 @@ use std::{
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use metaflow_query::rollup::table_name;
+use metaflow_counting::sql::table_name;
 use metaflow_quota::Lease;
 use metaflow_schema::{TABLES, ddl::IDS, names::DICTIONARY};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::JoinSet;
 
 use super::{
-    BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, admission::busy, sharing::Execution,
+    Admission, BackendError, QueryBackend, RESULT_BYTES_MAX, Ticket,
+    admission::busy,
+    sharing::{Execution, Query},
 };
-use crate::store;
+use crate::{runtime::demand::Demand, store, writer::BeforeInsert};
 
 /// How often a statement is retried while the node restarts ClickHouse.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+pub(super) enum Msg {
+    /// Runs a statement, or queues it.
+    Run(Query),
+}
+
+pub(super) struct Scheduler<S> {
+    pub(super) source: Arc<S>,
+    pub(super) admission: Arc<Admission>,
+    pub(super) demand: Demand,
+    pub(super) flush_names: BeforeInsert,
+    /// The configured one, for error messages.
+    pub(super) timeout: Duration,
+}
+
 /// The running and queued statements.
 #[derive(Default)]
-pub struct State {
+pub(super) struct State {
     /// They are aborted with the actor.
     tasks: JoinSet<()>,
     /// For identical queries to join.
@@ -32,7 +48,7 @@ pub struct State {
 }
 
 #[ractor::async_trait]
-impl<S: QueryBackend> Actor for Querier<S> {
+impl<S: QueryBackend> Actor for Scheduler<S> {
     type Msg = Msg;
     type State = State;
     type Arguments = ();
@@ -51,15 +67,14 @@ impl<S: QueryBackend> Actor for Querier<S> {
 
 impl State {
     /// Queues a query, unless it can share the execution of another.
-    fn schedule<S: QueryBackend>(&mut self, querier: &Querier<S>, query: Query) {
+    fn schedule<S: QueryBackend>(&mut self, scheduler: &Scheduler<S>, query: Query) {
         while self.tasks.try_join_next().is_some() {}
         self.executions.retain(|execution| execution.strong_count() > 0);
         if !self.executions.iter().filter_map(Weak::upgrade).any(|execution| execution.join(&query)) {
-            let querier =
-                Querier { workload: query.workload, ticket: Arc::clone(&query.ticket), ..querier.clone() };
+            let ticket = Arc::clone(&query.ticket);
             let execution = Arc::new(Execution::new(query));
             self.executions.push(Arc::downgrade(&execution));
-            self.tasks.spawn(querier.execute(execution));
+            self.tasks.spawn(scheduler.clone().execute(execution, ticket));
         }
     }
 }
@@ -70,7 +85,19 @@ pub(super) fn tables_of(sql: &str) -> impl Fn(u32) -> bool + use<> {
     move |number| read.contains(&number)
 }
 
-impl<S: QueryBackend> Querier<S> {
+impl<S> Clone for Scheduler<S> {
+    fn clone(&self) -> Self {
+        Self {
+            source: Arc::clone(&self.source),
+            admission: Arc::clone(&self.admission),
+            demand: self.demand.clone(),
+            flush_names: Arc::clone(&self.flush_names),
+            timeout: self.timeout,
+        }
+    }
+}
+
+impl<S: QueryBackend> Scheduler<S> {
     /// Waits for the buffered rows and names that a statement reads.
     async fn catch_up_for(&self, sql: &str) {
         self.demand.catch_up(tables_of(sql)).await;
@@ -79,8 +106,9 @@ impl<S: QueryBackend> Querier<S> {
         }
     }
 
-    async fn execute(self, execution: Arc<Execution>) {
-        let (pool, principal) = (&self.pools().statements, &self.ticket.principal);
+    async fn execute(self, execution: Arc<Execution>, ticket: Arc<Ticket>) {
+        let pool = &self.admission.pools(execution.workload).statements;
+        let principal = &ticket.principal;
         let ready = async {
             self.catch_up_for(&execution.sql).await;
             pool.acquire(principal).await
@@ -102,7 +130,7 @@ impl<S: QueryBackend> Querier<S> {
         drop(execution);
         // With `wait_end_of_query`, ClickHouse responds only once it is done.
         if slot.is_some() {
-            self.source.wait_for_canceled(&mark, || self.suspend(principal)).await;
+            self.source.wait_for_canceled(&mark, || self.admission.suspend(principal)).await;
         }
     }
 
@@ -121,7 +149,7 @@ impl<S: QueryBackend> Querier<S> {
             let is_unavailable =
                 matches!(body.as_mut().peek().await, Some(Err(BackendError::Unavailable(_))));
             if !(is_unavailable && self.source.is_restarting()) {
-                return execution.deliver(body, slot.take(), |error| self.map_error(error)).await;
+                return execution.deliver(body, slot.take(), |error| error.into_error(self.timeout)).await;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

@@ -6,7 +6,7 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{BackendError, Error, Query, Workload, rows::Chunk};
+use super::{BackendError, Error, Ticket, Workload, lock, rows::Chunk};
 use crate::store::regions::MissingShards;
 
 /// Queries that join take no place in the queue, so they need a limit of their own.
@@ -26,11 +26,22 @@ const READERS_MAX: usize = 64;
 /// How long a running statement can be joined. It does not see the rows that are inserted meanwhile.
 pub(super) const JOINABLE_DURATION: Duration = Duration::from_secs(5);
 
+/// A statement to run. It is canceled when the result receiver is dropped.
+pub(super) struct Query {
+    pub(super) sql: String,
+    pub(super) settings: Vec<(&'static str, String)>,
+    pub(super) chunks: mpsc::Sender<Chunk>,
+    pub(super) deadline: Instant,
+    pub(super) workload: Workload,
+    pub(super) ticket: Arc<Ticket>,
+    pub(super) missing: MissingShards,
+}
+
 /// A queued or running statement, and the callers that wait for its result.
 pub(super) struct Execution {
     pub(super) sql: String,
     pub(super) settings: Vec<(&'static str, String)>,
-    workload: Workload,
+    pub(super) workload: Workload,
     /// The regions that the result lacks.
     pub(super) missing: MissingShards,
     audience: Mutex<Audience>,
@@ -142,8 +153,8 @@ impl Execution {
 
     /// The audience, without the readers that have gone or timed out.
     fn audience(&self) -> MutexGuard<'_, Audience> {
-        let (mut audience, now) =
-            (self.audience.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut audience = lock(&self.audience);
+        let now = Instant::now();
         audience.readers.retain(|reader| !reader.chunks.is_closed() && now < reader.deadline);
         if audience.readers.is_empty() {
             audience.open_until = None;

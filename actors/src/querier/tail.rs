@@ -1,7 +1,7 @@
 //! Polls a table for the rows that have been inserted since the last poll; see [`metaflow_query::tail`].
 
 use metaflow_query::{
-    Request, Selection, compile_list,
+    Selection, compile_list,
     selection::Aggregate,
     tail::{Cursor, Inserts, Poll},
 };
@@ -9,7 +9,7 @@ use metaflow_schema::Table;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Error, Querier, Rows};
+use super::{Error, Querier, Rows, planning};
 use crate::store::{Store, regions::MissingShards};
 
 const ATTEMPTS_MAX: usize = 3;
@@ -33,83 +33,83 @@ pub struct NewRows {
     pub cursor: String,
 }
 
-impl Querier<Store> {
-    /// Has `read` read the new rows, if there are any, and returns the cursor for the next poll. Without a
-    /// cursor, all rows are new.
-    pub async fn tail<T: Default, E: From<Error>, F: Future<Output = Result<T, E>>>(
-        &self,
-        table: &Table,
-        cursor: Option<Cursor>,
-        now_ms: u64,
-        read: impl Fn(Self, Inserts) -> F,
-    ) -> Result<(T, Cursor), E> {
-        for _ in 0..ATTEMPTS_MAX {
-            let servers = self.source.read_servers();
-            let poll = Poll::new(cursor.clone(), now_ms);
-            let missing = MissingShards::default();
-            // The listing has no time range, so every past loss of rows would apply to it.
-            let listed = self.recording(&missing).select_all(poll.listing(table), seconds(now_ms)).await?;
-            let unlisted = missing.names();
-            let (inserts, next) = poll.advance(listed, unlisted.is_empty());
-            let rows = match inserts {
-                Some(inserts) => read(Self { missing: missing.clone(), ..self.clone() }, inserts).await?,
-                None => T::default(),
-            };
-            // Another mirror may not have the listed inserts yet.
-            if missing.names() == unlisted && self.source.read_servers() == servers {
-                self.missing.extend(unlisted);
-                return Ok((rows, next));
-            }
-        }
-        Err(Error::Unavailable("the store's servers keep failing and recovering: try again".to_owned())
-            .into())
-    }
-
-    /// Polls with a query in SQL.
-    pub async fn tail_sql(&self, request: &TailQuery, now_ms: u64) -> Result<NewRows, Error> {
-        self.ticket.set_text(&request.sql);
-        let cursor = request.cursor.as_deref().map(str::parse::<Cursor>).transpose()?;
-        let read = |querier: Self, inserts| async move { querier.read_new(request, inserts, now_ms).await };
-        let (response, cursor) = self.tail(request.table, cursor, now_ms, read).await?;
-        Ok(NewRows { cursor: cursor.to_string(), ..response })
-    }
-
-    async fn read_new(&self, request: &TailQuery, inserts: Inserts, now_ms: u64) -> Result<NewRows, Error> {
-        let (mut rows, limit) = self.run_list(request, inserts.clone(), now_ms, |list| list).await?;
-        let values = rows.collect().await?;
-        let mut skipped = 0;
-        if inserts.seconds.is_some() && values.len() as u64 == limit {
-            let count = |list: Selection| {
-                let all = Selection { range: list.range, filter: list.filter, ..Selection::new(list.table) };
-                all.select([Aggregate::Count])
-            };
-            let (mut total, _) = self.run_list::<(u64,)>(request, inserts, now_ms, count).await?;
-            skipped = total.next().await?.map_or(0, |(total,)| total.saturating_sub(limit));
-        }
-        Ok(NewRows { rows: values, skipped, cursor: String::new() })
-    }
-
-    /// Runs the request's query on these inserts, after a change to it. Also returns its limit.
-    async fn run_list<R: DeserializeOwned>(
-        &self,
-        request: &TailQuery,
-        inserts: Inserts,
-        now_ms: u64,
-        change: fn(Selection) -> Selection,
-    ) -> Result<(Rows<R>, u64), Error> {
-        let family = request.table.family;
-        let sql = request.sql.clone();
-        let now_seconds = seconds(now_ms);
-        let is_distributed = self.source.is_distributed();
-        let view = self.view(&self.needs(family, now_seconds)).await;
-        let compile = move || {
-            let request = Request { database: None, now_seconds, timezone: None, is_distributed };
-            compile_list(&sql, family, &request, view, |list| change(inserts.restrict(list)))
+/// Has `read` read the new rows, if there are any, and returns the cursor for the next poll. Without a
+/// cursor, all rows are new.
+pub async fn poll<T: Default, E: From<Error>, F: Future<Output = Result<T, E>>>(
+    querier: &Querier<Store>,
+    table: &Table,
+    cursor: Option<Cursor>,
+    now_ms: u64,
+    read: impl Fn(Querier<Store>, Inserts) -> F,
+) -> Result<(T, Cursor), E> {
+    for _ in 0..ATTEMPTS_MAX {
+        let servers = querier.source.read_servers();
+        let poll = Poll::new(cursor.clone(), now_ms);
+        let missing = MissingShards::default();
+        // The listing has no time range, so every past loss of rows would apply to it.
+        let listed = querier.recording(&missing).select_all(poll.listing(table), seconds(now_ms)).await?;
+        let unlisted = missing.names();
+        let (inserts, next) = poll.advance(listed, unlisted.is_empty());
+        let rows = match inserts {
+            Some(inserts) => read(Querier { missing: missing.clone(), ..querier.clone() }, inserts).await?,
+            None => T::default(),
         };
-        let statement = self.compile(compile).await?;
-        let limit = statement.limits.rows;
-        Ok((self.run(statement).await?, limit))
+        // Another mirror may not have the listed inserts yet.
+        if missing.names() == unlisted && querier.source.read_servers() == servers {
+            querier.missing.extend(unlisted);
+            return Ok((rows, next));
+        }
     }
+    Err(Error::Unavailable("the store's servers keep failing and recovering: try again".to_owned()).into())
+}
+
+/// Polls with a query in SQL.
+pub async fn poll_sql(querier: &Querier<Store>, request: &TailQuery, now_ms: u64) -> Result<NewRows, Error> {
+    querier.ticket.set_text(&request.sql);
+    let cursor = request.cursor.as_deref().map(str::parse::<Cursor>).transpose()?;
+    let read =
+        |querier: Querier<Store>, inserts| async move { read_new(&querier, request, inserts, now_ms).await };
+    let (response, cursor) = poll(querier, request.table, cursor, now_ms, read).await?;
+    Ok(NewRows { cursor: cursor.to_string(), ..response })
+}
+
+async fn read_new(
+    querier: &Querier<Store>,
+    request: &TailQuery,
+    inserts: Inserts,
+    now_ms: u64,
+) -> Result<NewRows, Error> {
+    let (mut rows, limit) = run_list(querier, request, inserts.clone(), now_ms, |list| list).await?;
+    let values = rows.collect().await?;
+    let mut skipped = 0;
+    if inserts.seconds.is_some() && values.len() as u64 == limit {
+        let count = |list: Selection| {
+            let all = Selection { range: list.range, filter: list.filter, ..Selection::new(list.table) };
+            all.select([Aggregate::Count])
+        };
+        let (mut total, _) = run_list::<(u64,)>(querier, request, inserts, now_ms, count).await?;
+        skipped = total.next().await?.map_or(0, |(total,)| total.saturating_sub(limit));
+    }
+    Ok(NewRows { rows: values, skipped, cursor: String::new() })
+}
+
+/// Runs the request's query on these inserts, after a change to it. Also returns its limit.
+async fn run_list<R: DeserializeOwned>(
+    querier: &Querier<Store>,
+    request: &TailQuery,
+    inserts: Inserts,
+    now_ms: u64,
+    change: fn(Selection) -> Selection,
+) -> Result<(Rows<R>, u64), Error> {
+    let family = request.table.family;
+    let sql = request.sql.clone();
+    let now_seconds = seconds(now_ms);
+    let context = querier.request(now_seconds);
+    let view = planning::view(querier, family, now_seconds).await;
+    let compile = move || compile_list(&sql, family, &context, view, |list| change(inserts.restrict(list)));
+    let statement = querier.compile(compile).await?;
+    let limit = statement.limits.rows;
+    Ok((querier.run(statement).await?, limit))
 }
 
 fn seconds(time_ms: u64) -> u32 {

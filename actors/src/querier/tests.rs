@@ -1,8 +1,7 @@
 //! Tests of the querier against a fake backend.
 
-use std::sync::Mutex;
-
-use futures::{StreamExt as _, stream};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
 use metaflow_schema::tables::L7_FLOW_LOG;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -58,8 +57,7 @@ impl Querier<FakeBackend> {
     }
 }
 
-const NOW: Request<'static> =
-    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
+const NOW: Request<'static> = Request::at(1_700_000_000);
 const SQL: &str = "SELECT ip_1, Sum(request) AS requests FROM application_map GROUP BY ip_1";
 const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\
     [\"caf\xc3\xa9\", 18446744073709551615]\n[\"\xff\", 0]\n[null, 0]\n";
@@ -107,12 +105,14 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
     let last = querier.recording(&missing).submit("a", &LIMITS).unwrap();
     let rule = querier.for_rule(Principal::system()).submit("a", &LIMITS).unwrap();
     let other = querier.submit("a", &Limits { rows: 1, ..LIMITS }).unwrap();
-    until("the rule runs apart, and other limits wait", &|| executions() == 2 && querier.waiting() == 1)
-        .await;
+    until("the rule runs apart, and other limits wait", &|| {
+        executions() == 2 && querier.admission.waiting() == 1
+    })
+    .await;
     drop((first, other, gate));
     assert_eq!(read(last).await.unwrap(), BODY, "a reader that stalls delays no other");
     assert_eq!(missing.names(), ["us".to_owned()].into());
-    assert_eq!(querier.running(), 1, "the buffered result holds its slot");
+    assert_eq!(querier.admission.running(), 1, "the buffered result holds its slot");
     let late = querier.submit("a", &LIMITS).unwrap();
     for body in [unread, rule, late] {
         assert_eq!(read(body).await.unwrap(), BODY);
@@ -128,9 +128,9 @@ async fn the_slot_is_free_before_the_last_reader_sees_the_end() {
         querier.config.timeout = Duration::from_secs(600);
         let gate = querier.source.gate.write().await;
         let bodies = Vec::from_iter((0..readers).map(|_| querier.submit("a", &LIMITS).unwrap()));
-        until("it runs", &|| querier.running() == 1).await;
+        until("it runs", &|| querier.admission.running() == 1).await;
         drop(gate);
-        until("the slot is free", &|| querier.running() == 0).await;
+        until("the slot is free", &|| querier.admission.running() == 0).await;
         for body in bodies {
             assert_eq!(read(body).await.unwrap(), b"123456");
         }
@@ -184,9 +184,9 @@ async fn a_statement_does_not_wait_in_the_queue_of_another_principal() {
     let querier = Querier::start(&Supervisor::start().await.unwrap(), backend, querier.config).await.unwrap();
     let [greedy, modest] = ["greedy", "modest"].map(|name| querier.admit(Principal::token(name), ""));
     let [_unread, queued] = ["a", "b"].map(|sql| greedy.submit(sql, &LIMITS).unwrap());
-    until("one waits", &|| querier.waiting() == 1).await;
+    until("one waits", &|| querier.admission.waiting() == 1).await;
     assert_eq!(read(modest.submit("b", &LIMITS).unwrap()).await.unwrap(), BODY);
-    assert_eq!(querier.waiting(), 1);
+    assert_eq!(querier.admission.waiting(), 1);
     greedy.ticket().kill();
     assert!(matches!(read(queued).await, Err(Error::Killed)));
 }
@@ -196,10 +196,10 @@ async fn a_query_does_not_join_a_statement_that_has_run_for_long() {
     let mut querier = querier(None).await;
     querier.config.timeout = Duration::from_secs(600);
     let _first = querier.submit("a", &LIMITS).unwrap();
-    until("it runs", &|| querier.running() == 1).await;
+    until("it runs", &|| querier.admission.running() == 1).await;
     tokio::time::sleep(sharing::JOINABLE_DURATION).await;
     let _second = querier.submit("a", &LIMITS).unwrap();
-    until("it waits for a slot of its own", &|| querier.waiting() == 1).await;
+    until("it waits for a slot of its own", &|| querier.admission.waiting() == 1).await;
 }
 
 #[tokio::test]
@@ -210,9 +210,9 @@ async fn all_readers_get_the_error_and_the_last_one_cancels() {
     }
     let hanging = querier(None).await;
     let bodies = [(); 2].map(|()| hanging.submit("a", &LIMITS).unwrap());
-    until("it runs", &|| hanging.running() == 1).await;
+    until("it runs", &|| hanging.admission.running() == 1).await;
     drop(bodies);
-    until("it is canceled", &|| hanging.running() == 0).await;
+    until("it is canceled", &|| hanging.admission.running() == 0).await;
 }
 
 #[tokio::test]
@@ -244,7 +244,7 @@ async fn an_unread_result_holds_its_slot_until_it_is_dropped_or_times_out() {
     let mut querier = querier(Some(Ok(BODY))).await;
     let mut first = querier.query::<Value>(SQL, &NOW).await.unwrap();
     assert!(first.next().await.unwrap().is_some());
-    assert_eq!(querier.running(), 1, "a row arrives while the statement is still running");
+    assert_eq!(querier.admission.running(), 1, "a row arrives while the statement is still running");
     drop(first);
     let patient = querier.clone();
     querier.config.timeout = Duration::from_millis(200);
@@ -266,7 +266,7 @@ async fn rules_run_while_readers_hold_every_slot() {
 async fn a_result_is_an_error_if_the_actor_fails_partway() {
     let querier = querier(Some(Ok(BODY))).await;
     let mut rows = querier.query::<Value>(SQL, &NOW).await.unwrap();
-    querier.mailbox().kill_actor();
+    querier.mailbox.kill_actor();
     // The statement cannot finish while its result is unread, so only the restart frees its slot.
     while querier.all_rows(SQL).await.is_err() {
         tokio::task::yield_now().await;
@@ -366,16 +366,16 @@ async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
         tokio::spawn(async move { querier.all_rows(&format!("{SQL} LIMIT {limit}")).await })
     };
     let running = request(1);
-    until("one runs", &|| querier.running() == 1).await;
+    until("one runs", &|| querier.admission.running() == 1).await;
     let _waiting = request(2);
-    until("one waits", &|| querier.waiting() == 1).await;
+    until("one waits", &|| querier.admission.waiting() == 1).await;
     let error = querier.all_rows(SQL).await.unwrap_err();
     assert!(matches!(error, Error::Busy { running: 1, waiting: 1 }), "{error}");
     assert_eq!(querier.source.queries.lock().unwrap().len(), 1, "the second waits");
 
     running.abort();
     until("the second runs", &|| querier.source.queries.lock().unwrap().len() == 2).await;
-    until("the queue is empty", &|| querier.waiting() == 0).await;
+    until("the queue is empty", &|| querier.admission.waiting() == 0).await;
 }
 
 #[tokio::test]
@@ -383,10 +383,10 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     let querier = querier(None).await;
     let task = querier.all_rows(SQL);
     let breaking = async {
-        while querier.running() == 0 {
+        while querier.admission.running() == 0 {
             tokio::task::yield_now().await;
         }
-        querier.mailbox().kill_actor();
+        querier.mailbox.kill_actor();
     };
     let (response, ()) = tokio::join!(task, breaking);
     assert!(matches!(response, Err(Error::Unavailable(_))), "{response:?}");
@@ -403,7 +403,8 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
 async fn compilation_waits_for_a_permit_and_gives_up_after_the_timeout() {
     let mut querier = querier(None).await;
     querier.config.timeout = Duration::from_millis(20);
-    let permits = querier.pools().compilers.try_acquire(&Principal::system(), COMPILING_MAX).unwrap();
+    let permits =
+        querier.pools().compilers.try_acquire(&Principal::system(), admission::COMPILING_MAX).unwrap();
     let rejected = querier.all_rows("SHOW TABLES").await;
     assert!(matches!(rejected, Err(Error::Busy { .. })), "{rejected:?}");
     drop(permits);

@@ -24,6 +24,7 @@ use std::collections::HashSet;
 
 pub use assemble::{Span, assemble, trees_with};
 pub use keys::Span as TimeSpan;
+pub use locate::find_by_id;
 pub use metaflow_api::query::LinkReason;
 use row::LookupKey;
 pub use row::{Row, RowId};
@@ -83,15 +84,29 @@ pub struct Trace {
     pub truncated: bool,
 }
 
-impl<S: QueryBackend> Querier<S> {
-    /// Finds the trace for a row or trace ID, among rows that ended within `span`. Empty if there is none.
-    pub async fn trace(&self, seed: &Seed, span: TimeSpan, now_seconds: u32) -> Result<Trace, Error> {
+/// Finds the trace for a row or trace ID, among rows that ended within `span`. Empty if there is none.
+pub async fn find(
+    querier: &Querier<impl QueryBackend>,
+    seed: &Seed,
+    span: TimeSpan,
+    now: u32,
+) -> Result<Trace, Error> {
+    Search { querier, now }.run(seed, span).await
+}
+
+struct Search<'a, S> {
+    querier: &'a Querier<S>,
+    now: u32,
+}
+
+impl<S: QueryBackend> Search<'_, S> {
+    async fn run(&self, seed: &Seed, span: TimeSpan) -> Result<Trace, Error> {
         let mut found = RowSet::default();
         let (mut known, mut rounds, mut bridges) = (Searched::default(), 0, 0);
         match seed {
             Seed::TraceId(id) => {
                 let keys = Keys::of_trace(id);
-                self.look_up_keys(&keys, span, now_seconds, &mut found).await?;
+                self.look_up_keys(&keys, span, &mut found).await?;
                 let around = TimeSpan::around(&found.rows);
                 if span.from <= around.from && around.to <= span.to {
                     known = Searched { keys, span: around };
@@ -101,11 +116,9 @@ impl<S: QueryBackend> Querier<S> {
                 let from = id.start_time / 1_000_000;
                 for span in [TimeSpan { from, to: from + ROW_SECONDS_MAX }, span] {
                     if let Some(key) = id.span_key() {
-                        self.look_up_spans(field("span_key").equals(key), span, now_seconds, &mut found)
-                            .await?;
+                        self.look_up_spans(field("span_key").equals(key), span, &mut found).await?;
                     }
-                    self.look_up(vec![keys::lookup(id.predicate(), span)], now_seconds, &mut found, |_| true)
-                        .await?;
+                    self.look_up(vec![keys::lookup(id.predicate(), span)], &mut found, |_| true).await?;
                     if !found.rows.is_empty() {
                         break;
                     }
@@ -113,17 +126,17 @@ impl<S: QueryBackend> Querier<S> {
             }
         }
         let mut rows = loop {
-            rounds += self.follow_keys(&mut found, &mut known, now_seconds).await?;
+            rounds += self.follow_keys(&mut found, &mut known).await?;
             let mut whole = RowSet::default();
             let (spans, requests): (Vec<_>, Vec<_>) =
                 found.rows.iter().cloned().partition(Row::is_stored_span);
             whole.add(spans, |_| true);
             let is_found = |row: &Row| found.seen.contains(&(row.lookup_key(), 0));
-            self.look_up(keys::full_rows(&requests), now_seconds, &mut whole, is_found).await?;
+            self.look_up(keys::full_rows(&requests), &mut whole, is_found).await?;
             // The other requests on these connections stay, because they can make a link ambiguous.
             found.truncated |= whole.truncated;
             let (count, selections) = (whole.rows.len(), application::counterparts(&whole.rows));
-            self.look_up(selections, now_seconds, &mut whole, |_| true).await?;
+            self.look_up(selections, &mut whole, |_| true).await?;
             // Like the results of lookups, these have no flow ID or request ID.
             let new = application::partners(&whole.rows, count);
             let new: Vec<Row> = new.map(|row| Row { flow_id: 0, request_id: 0, ..row.clone() }).collect();
@@ -146,7 +159,7 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     /// Adds the rows that share keys with those found, and returns the number of rounds that found any.
-    async fn follow_keys(&self, found: &mut RowSet, known: &mut Searched, now: u32) -> Result<usize, Error> {
+    async fn follow_keys(&self, found: &mut RowSet, known: &mut Searched) -> Result<usize, Error> {
         let (mut rounds, mut grew) = (0, !found.rows.is_empty());
         while grew && rounds < ROUNDS_MAX && !found.truncated {
             let before = found.rows.len();
@@ -161,7 +174,7 @@ impl<S: QueryBackend> Querier<S> {
                     *known = Searched { keys: Keys::default(), span };
                 }
                 let keys = part(keys).without(&known.keys);
-                self.look_up_keys(&keys, span, now, found).await?;
+                self.look_up_keys(&keys, span, found).await?;
                 known.keys.merge(keys);
             }
             grew = found.rows.len() > before;
@@ -175,36 +188,41 @@ impl<S: QueryBackend> Querier<S> {
         let ids = names::ids(rows);
         let mut found = Names::default();
         for statement in Names::key_statements(&ids) {
-            self.run(statement).await?.collect().await?.into_iter().for_each(|row| found.add_key(row));
+            self.querier
+                .run(statement)
+                .await?
+                .collect()
+                .await?
+                .into_iter()
+                .for_each(|row| found.add_key(row));
         }
         for statement in found.resource_statements() {
-            self.run(statement).await?.collect().await?.into_iter().for_each(|row| found.add_resource(row));
+            self.querier
+                .run(statement)
+                .await?
+                .collect()
+                .await?
+                .into_iter()
+                .for_each(|row| found.add_resource(row));
         }
         names::fill(rows, &ids.into_iter().map(|id| (id, found.get(id).to_owned())).collect());
         Ok(())
     }
 
-    async fn look_up_keys(
-        &self,
-        keys: &Keys,
-        span: TimeSpan,
-        now: u32,
-        found: &mut RowSet,
-    ) -> Result<(), Error> {
+    async fn look_up_keys(&self, keys: &Keys, span: TimeSpan, found: &mut RowSet) -> Result<(), Error> {
         for predicate in keys.trace_predicates() {
-            self.look_up_spans(predicate, span, now, found).await?;
+            self.look_up_spans(predicate, span, found).await?;
         }
-        self.look_up(keys.selections(span), now, found, |row| keys.matches(row)).await
+        self.look_up(keys.selections(span), found, |row| keys.matches(row)).await
     }
 
     async fn look_up_spans(
         &self,
         predicate: Predicate,
         span: TimeSpan,
-        now: u32,
         found: &mut RowSet,
     ) -> Result<(), Error> {
-        let spans = self.select_all(stored_span::select(predicate, span), now).await?;
+        let spans = self.querier.select_all(stored_span::select(predicate, span), self.now).await?;
         found.add(spans.into_iter().map(StoredSpan::into_row).collect(), |_| true);
         Ok(())
     }
@@ -212,12 +230,12 @@ impl<S: QueryBackend> Querier<S> {
     async fn look_up(
         &self,
         selections: Vec<Selection>,
-        now: u32,
         found: &mut RowSet,
         wanted: impl Fn(&Row) -> bool,
     ) -> Result<(), Error> {
         for selections in selections.chunks(STATEMENTS_MAX) {
-            let queries = selections.iter().map(|selection| self.select_all(selection.clone(), now));
+            let queries =
+                selections.iter().map(|selection| self.querier.select_all(selection.clone(), self.now));
             for rows in try_join_all(queries).await? {
                 found.add(rows, &wanted);
             }

@@ -7,8 +7,8 @@ use std::{
 };
 
 use futures::future::select_ok;
+use metaflow_counting::sql::table_name;
 use metaflow_engine::regions::Shard;
-use metaflow_query::rollup::table_name;
 use metaflow_schema::{
     TABLES, Table,
     ddl::{self, ID_RANGES},

@@ -1,6 +1,6 @@
 //! Results have the current names of their IDs, and groups with one name are merged.
 
-use metaflow_actors::querier::{Querier, QueryBackend};
+use metaflow_actors::querier::{Querier, QueryBackend, blocks};
 use metaflow_actors::store::{Store, resources};
 use metaflow_query::language::{Column, Read};
 use metaflow_query::selection::{Aggregate, ExprKind, field};
@@ -74,7 +74,7 @@ async fn rows_and_groups_have_their_current_names() {
 
     let selection = Selection::new("logs").filter(field("pod_id").is_in([1, 2])).group_by([field("pod")]);
     let selection = selection.select([Aggregate::Count]).order_by(ExprKind::Column(0));
-    let mut blocks = querier.read_blocks(Read::Selection(selection.into()), NEW_YEAR).await.unwrap();
+    let mut blocks = blocks::read(&querier, Read::Selection(selection.into()), NEW_YEAR).await.unwrap();
     let expected = vec![Column::Texts(vec!["twice".into(), "zoë".into()]), Column::Integers(vec![2, 1])];
     assert_eq!([blocks.next().await.unwrap(), blocks.next().await.unwrap()], [Some(expected), None]);
 

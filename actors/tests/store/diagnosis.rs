@@ -3,9 +3,11 @@
 mod objectives;
 mod risks;
 
+use metaflow_actors::querier::diagnosis;
 use metaflow_api::diagnosis::{Cause, ChangeKind, ChangesRequest, State};
 use metaflow_api::incidents::{Deployment, Period};
-use metaflow_diagnosis::{Context, DeploymentHistory, Detector};
+use metaflow_diagnosis::{Context, DeploymentHistory, Detector, ServiceFigures, Source};
+use metaflow_query::selection::{Aggregate, Selection, TimeRange};
 
 use crate::kit::{self, NEW_YEAR};
 
@@ -34,7 +36,11 @@ async fn recorded_faults_of_real_programs_are_explained() {
     let (supervisor, querier) = kit::querier(store).await;
     let (mut detector, context) = (Detector::default(), Context::default());
     let mut examine = async |time| {
-        detector.examine(&querier.at(time), &context, (time, time), None).await.unwrap().diagnosis
+        detector
+            .examine(&diagnosis::source(&querier, time), &context, (time, time), None)
+            .await
+            .unwrap()
+            .diagnosis
     };
 
     let before = examine(RECORDING_END - 420).await;
@@ -77,6 +83,60 @@ async fn recorded_faults_of_real_programs_are_explained() {
             || name.ends_with("-web")
     };
     assert!(!sentences.iter().any(|(name, ..)| is_innocent(name)), "{sentences:#?}");
+    for step in [60, 1_800] {
+        compare_windows_with_sql(&diagnosis::source(&querier, RECORDING_END), step).await;
+    }
+    supervisor.stop().await;
+    engine.stop().await;
+}
+
+async fn compare_windows_with_sql(source: &impl Source<Error: std::fmt::Debug>, step: u32) {
+    let period = RECORDING_END - 540..RECORDING_END - 60;
+    let mut totals = [0.0; 6];
+    let mut add = |ServiceFigures { counts, latencies, .. }: ServiceFigures<'_>| {
+        let fast = latencies.iter().filter(|(micros, _)| *micros <= 100_000);
+        let fast = fast.map(|(_, count)| f64::from(*count)).sum();
+        let parts = [
+            counts.requests,
+            counts.responses,
+            counts.timeouts,
+            counts.failed_connections,
+            counts.micros,
+            fast,
+        ];
+        totals.iter_mut().zip(parts).for_each(|(total, part)| *total += part);
+    };
+    source.services(period.clone(), step, &mut add).await.unwrap();
+    let sums = ["request", "response", "timeout", "failed_connection", "rrt"];
+    let selection = Selection::new("application.1m")
+        .range(TimeRange::between(period.start.into(), u64::from(period.end) - 1))
+        .select(sums.map(|metric| Aggregate::Sum(metric.into())))
+        .select([Aggregate::CountUpTo { metric: "rrt".into(), limit: 1e5 }]);
+    assert!(totals[0] > 0.0);
+    assert_eq!(source.select::<[f64; 6]>(selection).await.unwrap(), [totals]);
+}
+
+#[tokio::test]
+async fn a_service_whose_agent_cannot_read_its_requests_is_judged_by_its_spans() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    store.rows("INSERT INTO flow_tag.dictionary VALUES (13, 1, 'api', 0)").await.unwrap();
+    for (table, seconds) in [("1s", 1), ("1m", 60)] {
+        let sql = format!(
+            "INSERT INTO flow_metrics.`application_map.{table}` (time, observation_point, span_role, \
+             host_id_1, auto_service_type_1, auto_service_id_1, request, response, rrt_count, rrt_sum) \
+             WITH number * {seconds} AS age, 10 * {seconds} AS n SELECT toDateTime({NEW_YEAR} - age), 7, 1, \
+             1, 13, 1, n, n, n, n * if(age <= 60, 500000, 2000) FROM numbers(1, intDiv(600, {seconds}))"
+        );
+        store.rows(&sql).await.unwrap();
+    }
+    kit::roll_up(&store, NEW_YEAR).await;
+    let (supervisor, querier) = kit::querier(store).await;
+    let source = diagnosis::source(&querier, NEW_YEAR);
+    let context = Context::default();
+    let round = Detector::default().examine(&source, &context, (NEW_YEAR, NEW_YEAR), None).await.unwrap();
+    let services = round.diagnosis.services.iter().map(|health| (health.service.as_str(), health.state));
+    assert_eq!(Vec::from_iter(services), [("api", State::Slow)]);
     supervisor.stop().await;
     engine.stop().await;
 }
@@ -90,7 +150,7 @@ async fn two_incidents_among_many_services_are_explained() {
         store.rows(insert).await.unwrap();
     }
     let (supervisor, querier) = kit::querier(store).await;
-    let (source, context) = (querier.at(NEW_YEAR), Context::default());
+    let (source, context) = (diagnosis::source(&querier, NEW_YEAR), Context::default());
     let diagnose = async |time| {
         Detector::default().examine(&source, &context, (time, NEW_YEAR), None).await.unwrap().diagnosis
     };
@@ -151,7 +211,7 @@ async fn a_filling_disk_is_found_among_hundreds_that_fluctuate() {
         store.rows(&insert).await.unwrap();
     }
     let (supervisor, querier) = kit::querier(store).await;
-    let (source, context) = (querier.at(NEW_YEAR), Context::default());
+    let (source, context) = (diagnosis::source(&querier, NEW_YEAR), Context::default());
     let round = Detector::default().examine(&source, &context, (NEW_YEAR, NEW_YEAR), None).await.unwrap();
     let found = Vec::from_iter(round.diagnosis.findings.iter().map(|it| (it.service.as_str(), it.state)));
     assert_eq!((found, round.diagnosis.notes.clone()), (vec![("h555", State::AtRisk)], vec![]));
@@ -197,7 +257,9 @@ async fn the_markers_of_a_long_range_do_not_read_all_spans_of_a_busy_service() {
     let is_truncated = async |service: &str, history: &DeploymentHistory| {
         let request = ChangesRequest { service: service.into(), from: Some(START), to: None };
         let all =
-            metaflow_diagnosis::changes(&querier.at(NEW_YEAR), &request, history, NEW_YEAR).await.unwrap();
+            metaflow_diagnosis::changes(&diagnosis::source(&querier, NEW_YEAR), &request, history, NEW_YEAR)
+                .await
+                .unwrap();
         assert_eq!(Vec::from_iter(all.changes.into_iter().map(|it| (it.time, it.text))), expected);
         all.truncated
     };

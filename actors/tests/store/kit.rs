@@ -12,7 +12,7 @@ use metaflow_actors::{
     store::{RollupJob, RollupRound, Store},
 };
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
-use metaflow_query::{Compiled, Request, Statement, StoreView, compile_with, view::window_end};
+use metaflow_query::{Compiled, Request, Statement, StoreView, compile_with, window_end};
 use metaflow_schema::{ColumnData, Table, retention::Retention, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
 use rustix::process::{Pid, Signal, kill_process};

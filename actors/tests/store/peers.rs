@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use metaflow_actors::store::Store;
 use metaflow_counting::rules::findings::Findings;
-use metaflow_query::{Compiled, Request, StoreView, compile, compile_with, view::Contents};
+use metaflow_counting::view::Contents;
+use metaflow_query::{Compiled, Request, StoreView, compile, compile_with};
 use metaflow_schema::enums::{
     Kind,
     ObservationPoint::{self, ClientProcess, Rest, ServerProcess},

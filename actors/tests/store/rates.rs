@@ -4,7 +4,8 @@ mod slow;
 
 use metaflow_actors::{querier::pages::top, store::Store};
 use metaflow_api::query::TopRequest;
-use metaflow_query::{StoreView, rollup::Progress};
+use metaflow_counting::view::Progress;
+use metaflow_query::StoreView;
 
 use crate::kit::{self, NEW_YEAR};
 

@@ -5,7 +5,7 @@ use metaflow_actors::store::{
     retention::{apply_retention, forget_absent_nodes, inherit_retention},
     space,
 };
-use metaflow_query::rollup::Progress;
+use metaflow_counting::view::Progress;
 use metaflow_schema::{
     epochs,
     retention::{Retention, Signal},

@@ -4,10 +4,8 @@ mod expressions;
 mod lost_sources;
 
 use metaflow_actors::store::{RollupJob, Store};
-use metaflow_query::{
-    Compiled, Request, Statement, StoreView, compile_with,
-    rollup::{Progress, table_name},
-};
+use metaflow_counting::{sql::table_name, view::Progress};
+use metaflow_query::{Compiled, Request, Statement, StoreView, compile_with};
 use metaflow_quota::Principal;
 use metaflow_schema::{
     Table,
@@ -412,7 +410,7 @@ async fn a_late_row_in_the_latest_partition_of_any_table_is_noticed() {
     let (engine, store) = kit::engine(dir.path()).await;
     let (late, until) = (NEW_YEAR - 3_000, NEW_YEAR - 600);
     for table in metaflow_schema::rollup::INPUT_TABLES {
-        let name = metaflow_query::rollup::table_name(table);
+        let name = metaflow_counting::sql::table_name(table);
         cell(&store, &format!("INSERT INTO {name} (time) SELECT toDateTime({late})")).await;
         assert_eq!(roll_up(&store, until).await.minutes, 1, "{name}");
     }

@@ -3,11 +3,12 @@
 mod slow;
 
 use metaflow_actors::store::Store;
+use metaflow_counting::view::Progress;
 use metaflow_engine::regions;
 use metaflow_engine::supervisor::{Config, Engine, Peering};
 use metaflow_query::{
     Compiled, DISTRIBUTED_SETTINGS, Error, Remote, Request, Statement, StoreView, Value, compile,
-    compile_with, distributed, rollup::Progress,
+    compile_with, distributed,
 };
 
 use crate::kit::{self, NEW_YEAR};

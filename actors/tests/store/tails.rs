@@ -1,6 +1,6 @@
 //! A tail gets each row once, whatever its times, or counts it as skipped.
 
-use metaflow_actors::querier::TailQuery;
+use metaflow_actors::querier::tail::{TailQuery, poll_sql};
 use metaflow_actors::runtime::memory::Permit;
 use metaflow_actors::runtime::rows::Labeled;
 use metaflow_actors::store::Store;
@@ -39,7 +39,7 @@ async fn late_rows_and_slow_inserts_are_followed_and_skipped_rows_are_counted() 
         let sql = format!("SELECT batch_seq FROM {} WHERE batch_seq != 9 ORDER BY 1 LIMIT 3", table.name);
         let mut request = TailQuery { table, sql, cursor: None };
         let mut poll = async || {
-            let response = querier.tail_sql(&request, NOW_MS).await.unwrap();
+            let response = poll_sql(&querier, &request, NOW_MS).await.unwrap();
             request.cursor = Some(response.cursor);
             json!([response.rows, response.skipped])
         };
@@ -56,7 +56,7 @@ async fn late_rows_and_slow_inserts_are_followed_and_skipped_rows_are_counted() 
     }
     for sql in ["SELECT count() FROM logs", "SELECT time FROM spans", "SHOW TABLES"] {
         let request = TailQuery { table: &LOGS, sql: sql.to_owned(), cursor: None };
-        let error = querier.tail_sql(&request, NOW_MS).await.unwrap_err();
+        let error = poll_sql(&querier, &request, NOW_MS).await.unwrap_err();
         assert!(error.to_string().contains("expected a SELECT from logs"), "{sql}: {error}");
     }
     engine.stop().await;

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use metaflow_query::{rollup::table_name, summaries};
+use metaflow_counting::sql::table_name;
+use metaflow_query::summaries;
 use metaflow_schema::{
     enums::{Kind, LogLevel},
     tables::{SAMPLES, summaries::SUMMARIES},

@@ -151,8 +151,8 @@ impl Detector {
         if let left_out @ 1.. = suspects.left_out.len() {
             reader.note(format!("{left_out} more services deviate from their past and were not examined"));
         }
-        let (has_spans, outlines) = (recent.has_spans, &self.trends.outlines);
-        let counted = |name: &str| has_spans && outlines.contains_key(name);
+        let outlines = &self.trends.outlines;
+        let counted = |name: &str| outlines.get(name).is_some_and(|outline| outline.has_server_side);
         let traffic = Box::pin(reader.traffic(&suspects.examined, counted, &outages)).await?;
         let mut graph = Graph { traffic, ..Graph::default() };
         let had_requests =

@@ -34,7 +34,7 @@ mod survey;
 mod tests;
 mod text;
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use metaflow_api::diagnosis::{ChangesRequest, Finding, ServiceChanges};
 use metaflow_api::incidents::{Deployment, Period};
@@ -43,11 +43,12 @@ use serde::de::DeserializeOwned;
 
 pub use detector::{Context, Detector, Round};
 use read::Reader;
+pub use series::Counts;
 
 /// Versions are read from the request log, which is too large for longer ranges.
 const CHANGES_SECONDS_MAX: u32 = 86_400;
 
-/// Runs selections.
+/// Reads the store.
 pub trait Source: Sync {
     type Error: Send + std::fmt::Display;
 
@@ -56,6 +57,26 @@ pub trait Source: Sync {
         &self,
         selection: Selection,
     ) -> impl Future<Output = Result<Vec<R>, Self::Error>> + Send;
+
+    /// Passes on the counted figures of all services in a period of whole minutes, the oldest step first.
+    fn services(
+        &self,
+        period: Range<u32>,
+        step: u32,
+        each: &mut (dyn FnMut(ServiceFigures<'_>) + Send),
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
+}
+
+/// The part of a service's counted figures in one step that one side has observed.
+#[derive(Debug)]
+pub struct ServiceFigures<'a> {
+    pub service: &'a str,
+    /// The start of the step.
+    pub time: u32,
+    pub is_server_side: bool,
+    pub counts: Counts,
+    /// Microseconds, each with its count.
+    pub latencies: &'a [(u32, u32)],
 }
 
 /// What the detector has recorded of a service in a [`changes_range`].

@@ -2,7 +2,7 @@
 //!
 //! Those of seconds name the observation point. The query core then returns both sides' observations instead
 //! of choosing one, which halves the cost and shows where clients and servers disagree. Those of minutes read
-//! the rollups.
+//! the rollups, and the minutes of all services come from [`Source::services`].
 
 mod calls;
 mod changes;
@@ -150,8 +150,8 @@ impl<'a, S: Source> Reader<'a, S> {
         Ok(all)
     }
 
-    /// The requests to these services in a period. Where an agent has observed none, a service's own spans
-    /// stand in if they are `counted`, and thus not the same requests as those of another name.
+    /// The requests to these services in a period. If the rollup job has `counted` a server's side that no
+    /// agent has observed, it has chosen the server's spans.
     pub(crate) async fn served(
         &self,
         services: &[&str],

@@ -11,19 +11,19 @@ const DURING_SECONDS_MAX: u32 = 180;
 const SPARSE_SECONDS_MAX: u32 = 600;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Counts {
-    pub(crate) requests: f64,
-    pub(crate) responses: f64,
-    pub(crate) server_errors: f64,
-    pub(crate) client_errors: f64,
-    pub(crate) timeouts: f64,
+pub struct Counts {
+    pub requests: f64,
+    pub responses: f64,
+    pub server_errors: f64,
+    pub client_errors: f64,
+    pub timeouts: f64,
     /// The sum of the latencies.
-    pub(crate) micros: f64,
-    pub(crate) micros_max: f64,
+    pub micros: f64,
+    pub micros_max: f64,
     /// Counted once a minute.
-    pub(crate) pending: f64,
+    pub pending: f64,
     /// Connections that were refused or timed out.
-    pub(crate) failed_connections: f64,
+    pub failed_connections: f64,
 }
 
 /// Counts by the start of their bucket. Empty buckets are absent.

@@ -24,6 +24,8 @@ pub(crate) struct Outline {
     pub(crate) latest: Minute,
     /// Earlier periods with requests.
     pub(crate) history: Vec<Minute>,
+    /// Whether the rollup job has counted any of its own observations, instead of its clients'.
+    pub(crate) has_server_side: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -81,11 +81,7 @@ impl From<&Value> for Count {
 
 /// A cell as it is shown, and written in a filter.
 pub(crate) fn text(cell: &Value) -> String {
-    match cell {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
+    metaflow_query::language::text(cell.clone())
 }
 
 #[cfg(test)]
@@ -117,12 +113,7 @@ pub(crate) mod tests {
             sql: &str,
             now_seconds: u32,
         ) -> Result<(Vec<R>, Vec<String>), Self::Error> {
-            let request = metaflow_query::Request {
-                database: None,
-                now_seconds,
-                timezone: None,
-                is_distributed: false,
-            };
+            let request = metaflow_query::Request::at(now_seconds);
             metaflow_query::compile(sql, &request)?;
             Ok((serde_json::from_value(self.0(sql)).unwrap(), vec![]))
         }

@@ -11,10 +11,10 @@ use jiff::{
 };
 
 use crate::{
+    StoreView,
     error::{Error, clip},
     request::{Options, Request},
     selection::Literal,
-    view::StoreView,
 };
 
 /// Numbers below this are Unix seconds. The threshold is the year 5138 in seconds and March 1973 in
@@ -48,6 +48,10 @@ impl Clock {
             zone,
             zone_used: Cell::new(false),
         })
+    }
+
+    fn in_zone(timezone: Option<&str>) -> Option<Self> {
+        Self::new(&Request { timezone, ..Request::at(0) }).ok()
     }
 
     pub(crate) fn with_store(self, store: StoreView) -> Self {
@@ -141,28 +145,19 @@ fn integer_to_micros(number: i128) -> i64 {
 
 /// Whether `name` is valid for [`Request::timezone`].
 pub fn is_timezone(name: &str) -> bool {
-    !name.is_empty()
-        && Clock::new(&Request {
-            database: None,
-            now_seconds: 0,
-            timezone: Some(name),
-            is_distributed: false,
-        })
-        .is_ok()
+    !name.is_empty() && Clock::in_zone(Some(name)).is_some()
 }
 
 /// Parses a date, a time or a Unix timestamp as SQL does, into microseconds since the Unix epoch. The zone
 /// applies unless the text has an offset.
 pub fn parse_time(text: &str, timezone: Option<&str>) -> Option<i64> {
-    let request = Request { database: None, now_seconds: 0, timezone, is_distributed: false };
-    Clock::new(&request).ok()?.read(text.trim())
+    Clock::in_zone(timezone)?.read(text.trim())
 }
 
 /// Formats microseconds since the Unix epoch as the date and time in a zone, with a fraction if there is one.
 /// Returns `None` if the zone is unknown or the time out of range.
 pub fn format_time(micros: i64, timezone: Option<&str>) -> Option<String> {
-    let clock =
-        Clock::new(&Request { database: None, now_seconds: 0, timezone, is_distributed: false }).ok()?;
+    let clock = Clock::in_zone(timezone)?;
     let format = if micros % 1_000_000 == 0 { "%F %T" } else { "%F %T%.6f" };
     Some(clock.zoned(micros)?.strftime(format).to_string())
 }

@@ -17,8 +17,6 @@ use metaflow_schema::catalog;
 use crate::{
     error::{Error, Position},
     plan::has_field,
-    request::Request,
-    selection::{Predicate, Selection},
 };
 pub use condition::{identifier, quoted};
 pub use meaning::{ALIASES, STATUSES, tag_named};
@@ -118,20 +116,6 @@ impl Filter {
         self.terms.iter().map(|term| condition::of_term(term, self.scope)).collect()
     }
 
-    /// Adds the [`Self::conditions`] to a selection.
-    pub fn apply(&self, selection: Selection) -> Result<Selection, Error> {
-        let request = Request { database: None, now_seconds: 0, timezone: None, is_distributed: false };
-        let add = |selection: Selection, condition: &String| selection.sql_filter(condition, &request);
-        let mut filtered = self.conditions().iter().try_fold(selection, add).map_err(Error::unplaced)?;
-        filtered.filter.iter_mut().for_each(Predicate::forget_positions);
-        Ok(filtered)
-    }
-
-    /// The [`Self::conditions`] on a logical table, such as `application_map`.
-    pub fn predicate(&self, table: &str) -> Result<Predicate, Error> {
-        Ok(self.apply(Selection::new(table))?.filter.unwrap_or_else(|| Predicate::constant(true)))
-    }
-
     /// Evaluates the filter without the store, given which comparisons hold; see [`Comparison::accepts`].
     pub fn matches(&self, holds: impl Fn(&Comparison) -> bool) -> bool {
         self.terms.iter().all(|term| term.any.iter().any(&holds) != term.is_negated)
@@ -170,7 +154,7 @@ impl Comparison {
     }
 
     /// Whether a logical table has it as a tag or attribute.
-    pub fn is_tag_of(&self, table: &str) -> bool {
+    fn is_tag_of(&self, table: &str) -> bool {
         let family = catalog::family(table);
         family.is_some_and(|family| has_field(family, &self.tag) && family.metric(&self.tag).is_none())
     }

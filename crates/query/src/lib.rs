@@ -34,12 +34,12 @@ mod sql;
 mod statement;
 pub mod summaries;
 pub mod tail;
-pub mod view;
 
 pub use clock::{format_time, is_timezone, parse_time};
 pub use column::{ColumnKind, ResultColumn, Value};
 pub use error::{Error, Position};
 pub use look::{Look, Narrowed};
+pub use metaflow_counting::view::{StoreView, window_end};
 pub use render::Regexes;
 pub use render::distributed::{DISTRIBUTED_SETTINGS, Remote, distributed, distributed_by_table};
 pub use request::{Options, ROWS_DEFAULT, ROWS_MAX, Request};
@@ -47,4 +47,3 @@ pub use selection::Selection;
 pub use sql::export::{Export, Format};
 pub use sql::{QUERY_BYTES_MAX, compile, compile_for, compile_list, compile_with};
 pub use statement::{Compiled, Coverage, Limits, Statement};
-pub use view::StoreView;

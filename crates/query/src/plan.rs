@@ -48,6 +48,7 @@ use value::Columns;
 pub(crate) use value::is_text;
 
 use crate::{
+    StoreView,
     clock::Clock,
     column::{ColumnKind, ResultColumn},
     error::{Error, Position},
@@ -59,7 +60,6 @@ use crate::{
     rollup::Freshness,
     selection::{Column, Order, Predicate, Selection},
     statement::Statement,
-    view::StoreView,
 };
 
 /// Each pod costs a block of resources. In a longer list, it is cheaper to read the recent ones first.

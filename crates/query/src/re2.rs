@@ -64,8 +64,7 @@ mod tests {
         let check = |pattern: &str, count: usize, is_accepted: bool| {
             let conditions: Vec<_> = (0..count).map(|n| format!("endpoint REGEXP '{pattern}{n}'")).collect();
             let sql = format!("SELECT endpoint FROM l7_flow_log WHERE {}", conditions.join(" OR "));
-            let request =
-                Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
+            let request = Request::at(1_700_000_000);
             let error = compile(&sql, &request).err().map(|error| error.to_string());
             assert_eq!(error.is_none(), is_accepted, "{count} times {pattern}: {error:?}");
             assert!(error.is_none_or(|error| error.contains("too large in total")));

@@ -21,7 +21,7 @@ mod tests;
 
 use std::fmt::Write as _;
 
-use metaflow_counting::rules;
+use metaflow_counting::{rules, sql::table_name};
 use metaflow_schema::{Table, epochs::UsedSince};
 
 pub(crate) use lookups::{
@@ -300,10 +300,7 @@ impl<'a> Writer<'a> {
     }
 
     fn table(&mut self, table: &'static Table) {
-        self.raw(table.database);
-        self.raw(".`");
-        self.raw(table.name);
-        self.raw("`");
+        self.out.push_str(&table_name(table));
     }
 
     fn column(&mut self, name: &'static str) {

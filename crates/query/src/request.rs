@@ -20,6 +20,13 @@ pub struct Request<'a> {
     pub is_distributed: bool,
 }
 
+impl Request<'_> {
+    /// For any database, in UTC, on one shard.
+    pub const fn at(now_seconds: u32) -> Self {
+        Self { database: None, now_seconds, timezone: None, is_distributed: false }
+    }
+}
+
 /// How the ranges of an SQL query are read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Options {

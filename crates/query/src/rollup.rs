@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use metaflow_counting::sql::Seconds;
-pub use metaflow_counting::{sql::table_name, view::Progress};
 
 /// What a statement's counts are subject to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,7 +15,7 @@ pub struct Freshness {
     pub lag: Option<String>,
     /// What waiting will not change, such as dropped rows in the statement's range.
     pub warnings: BTreeSet<String>,
-    /// A note, if rows from [`Progress::late_since`] on wait for the job.
+    /// A note, if rows from `Progress::late_since` on wait for the job.
     pub late: Option<String>,
     /// See [`crate::Statement::seconds`].
     pub seconds: Option<Range<i64>>,

@@ -33,9 +33,7 @@ use crate::request::ROWS_DEFAULT;
 ///     .select([requests.clone()])
 ///     .order_by_descending(requests)
 ///     .limit(10);
-/// let request =
-///     Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
-/// assert_eq!(busiest.compile(&request)?.columns.len(), 2);
+/// assert_eq!(busiest.compile(&Request::at(1_700_000_000))?.columns.len(), 2);
 /// # Ok::<(), metaflow_query::Error>(())
 /// ```
 #[derive(Debug, Clone)]
@@ -190,4 +188,12 @@ impl TimeRange {
 impl Step {
     /// A year exceeds any retention period, and the bound keeps the arithmetic exact.
     pub const WIDTH_MAX: Duration = Duration::from_secs(366 * 86_400);
+}
+
+/// The shortest usual step that divides this many seconds into at most `points`.
+pub fn step_for(seconds: u32, points: u32) -> u32 {
+    const STEPS: [u32; 16] =
+        [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 21_600, 43_200];
+    let least = seconds.div_ceil(points);
+    STEPS.into_iter().find(|step| *step >= least).unwrap_or_else(|| least.next_multiple_of(86_400))
 }

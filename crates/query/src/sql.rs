@@ -18,6 +18,7 @@ mod tokens;
 use sqlparser::tokenizer::{Location, Span};
 
 use crate::{
+    StoreView,
     clock::Clock,
     column::{ResultColumn, Value},
     error::{Error, Position},
@@ -27,7 +28,6 @@ use crate::{
     request::{Options, ROWS_DEFAULT, Request},
     selection::Selection,
     statement::{Compiled, Limits},
-    view::StoreView,
 };
 use lower::Context;
 use statement::{Explain, Statement};

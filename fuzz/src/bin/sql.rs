@@ -17,7 +17,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
     let text = String::from_utf8_lossy(input);
     let (filter, _) = Filter::parse_leniently(&text, Scope::Spans);
-    drop(filter.predicate("spans"));
+    drop(compile(&format!("SELECT time FROM spans WHERE {}", filter.conditions().join(" AND ")), &request));
     let (sql, value) = text.split_once('\0').unwrap_or((&text, ""));
     let (sql, parameters) = (sql.to_owned(), vec![("a".to_owned(), value.to_owned())]);
     let export = Export { sql, database: None, timezone: None, format: Format::CSV, parameters };

@@ -5,11 +5,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use metaflow_actors::querier::diagnosis;
 use metaflow_actors::store::regions::MissingShards;
 use metaflow_alerts::notification::{INCIDENT_LABEL, service};
 use metaflow_api::{alerts::AlertState, diagnosis::State, incidents::Deployment};
+use metaflow_counting::view::Progress;
 use metaflow_diagnosis::{Detector, Round, incident};
-use metaflow_query::rollup::{Freshness, Progress};
+use metaflow_query::rollup::Freshness;
 use metaflow_quota::Principal;
 use tokio::time::{Instant, sleep};
 
@@ -91,7 +93,7 @@ async fn examine<S: Source>(ctx: &Context<S>, detector: &mut Detector, now: u32)
     let context = History::of(&ctx.fleet).run(move |history| history.context(now)).await?;
     let missing = MissingShards::default();
     let querier = ctx.source.querier()?.for_rule(Principal::system()).recording(&missing);
-    let (source, store) = (querier.at(now), &ctx.inspector.components.require()?.store);
+    let (source, store) = (diagnosis::source(&querier, now), &ctx.inspector.components.require()?.store);
     let reasons = async || {
         let latest = freshness(store.rollup_progress().await, now);
         gaps(&ctx.inspector.cluster.view(), &store.topology(), &missing, &latest)

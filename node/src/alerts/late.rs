@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
+use metaflow_actors::querier::diagnosis;
 use metaflow_actors::store::{Store, regions::MissingShards};
+use metaflow_counting::sql::table_name;
 use metaflow_diagnosis::{Detector, replay::Replay};
-use metaflow_query::rollup::table_name;
 use metaflow_quota::Principal;
 use metaflow_schema::tables::rollup::MANIFEST;
 use tokio::time::Instant;
@@ -44,7 +45,7 @@ impl LateRounds {
             let stored = history().run(move |history| history.context(time)).await?;
             let missing = MissingShards::default();
             let querier = ctx.source.querier()?.for_rule(Principal::system()).recording(&missing);
-            let (source, context) = (querier.at(now), self.replay.context(&stored));
+            let (source, context) = (diagnosis::source(&querier, now), self.replay.context(&stored));
             let round = Box::pin(self.detector.examine(&source, &context, (time, now), None)).await;
             let round = round.map_err(|error| error.to_string())?;
             if !missing.names().is_empty() {

@@ -6,11 +6,11 @@ use metaflow_api::admin::{KillQuery, RunningQuery};
 use super::{Components, InspectError, InspectResult, Inspector, Topic, gather};
 
 pub(super) fn list(node_id: u16, components: &Components) -> Vec<RunningQuery> {
-    components.querier.tickets().iter().map(|ticket| describe(node_id, ticket)).collect()
+    components.querier.admission().tickets().iter().map(|ticket| describe(node_id, ticket)).collect()
 }
 
 pub(super) fn kill_local(node_id: u16, components: &Components, id: u64) -> Option<RunningQuery> {
-    let ticket = components.querier.tickets().into_iter().find(|ticket| ticket.id == id)?;
+    let ticket = components.querier.admission().tickets().into_iter().find(|ticket| ticket.id == id)?;
     ticket.kill();
     Some(describe(node_id, &ticket))
 }

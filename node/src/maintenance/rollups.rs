@@ -7,7 +7,7 @@ use metaflow_actors::{
     runtime::demand::Demand,
     store::{RollupJob, RollupRound, TURN_SECONDS, rollup},
 };
-use metaflow_query::view::{seconds_to_next_window, window_end};
+use metaflow_counting::view::{seconds_to_next_window, window_end};
 use metaflow_schema::rows::BUFFER_SECONDS;
 use tokio::time::{Instant, sleep};
 

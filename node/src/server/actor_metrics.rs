@@ -62,9 +62,9 @@ impl ActorMetrics {
         out.push(Reading::gauge(
             "queries_running",
             "Queries currently running",
-            self.querier.running() as f64,
+            self.querier.admission().running() as f64,
         ));
-        let waiting = self.querier.waiting() as f64;
+        let waiting = self.querier.admission().waiting() as f64;
         out.push(Reading::gauge("queries_waiting", "Queries waiting for a free slot", waiting));
         out.push(Reading::gauge(
             "ingest_streams",

@@ -5,7 +5,9 @@ use std::{cmp::Reverse, ops::Range};
 use metaflow_api::services::RequestFigures;
 use metaflow_query::{
     Coverage,
-    filter::{Comparison, Filter, Operator, Term},
+    filter::{Comparison, Filter, Operator, Scope, Term},
+    language::text,
+    selection::step_for,
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -15,6 +17,7 @@ use super::{Error, unexpected};
 pub(in crate::querier) const CLIENT: &str = "auto_service_0";
 pub(in crate::querier) const SERVER: &str = "auto_service_1";
 pub(in crate::querier) const PROTOCOL: &str = "l7_protocol_str";
+pub(in crate::querier) const UNFILTERED: Filter = Filter { scope: Scope::Services, terms: vec![] };
 pub(super) const PROTOCOLS_MAX: usize = 3;
 
 /// Always true. It names a client's tag, so that a query reports the clients' figures.
@@ -23,8 +26,6 @@ const ANY_CLIENT: &str = "auto_service_type_0 >= 0";
 const WHOLE_MINUTES_FROM: u32 = 900;
 /// Peaks need every minute's rows, which longer ranges have too many of.
 const PEAK_SECONDS_MAX: u32 = 6 * 3_600;
-const STEPS: [u32; 17] =
-    [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 21_600, 43_200, 86_400];
 
 /// A page's time range.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,12 +89,6 @@ pub(in crate::querier) struct Figures {
     pub(in crate::querier) p99: Option<f64>,
     /// The most used, separated by commas.
     pub(in crate::querier) protocols: String,
-}
-
-/// The shortest usual step that divides this many seconds into at most `points`.
-pub(in crate::querier) fn step_for(seconds: u32, points: u32) -> u32 {
-    let least = seconds.div_ceil(points);
-    STEPS.into_iter().find(|step| *step >= least).unwrap_or_else(|| least.next_multiple_of(86_400))
 }
 
 impl Period {
@@ -227,11 +222,6 @@ impl Breakdown {
         row.pop();
         let mut values = row.into_iter();
         let time = self.step.and_then(|_| values.next()).map(serde_json::from_value).transpose();
-        let text = |value| match value {
-            Value::String(text) => text,
-            Value::Null => String::new(),
-            number => number.to_string(),
-        };
         Ok(Cell {
             time: time.map_err(unexpected)?.unwrap_or(0),
             keys: values.by_ref().take(self.keys.len() + self.distinct.len()).map(text).collect(),

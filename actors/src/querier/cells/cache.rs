@@ -3,11 +3,13 @@
 use std::{
     collections::{BTreeSet, HashMap},
     hash::Hash,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
 use lru::LruCache;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+
+use crate::querier::{Error, Querier, Workload, lock};
 
 /// What an entry takes besides its content.
 const ENTRY_BYTES: usize = 256;
@@ -17,8 +19,8 @@ const ENTRY_BYTES: usize = 256;
 pub(super) struct Version(pub(super) u64);
 
 #[derive(Debug)]
-pub(super) struct Loaded<T> {
-    pub(super) content: T,
+pub(in crate::querier) struct Loaded<T> {
+    pub(in crate::querier) content: T,
     /// The shards whose rows it lacks.
     pub(super) missing: BTreeSet<String>,
 }
@@ -42,17 +44,20 @@ struct Entry<T> {
 }
 
 /// A lock for each key. A reader looks into the cache again when it has its turn, and loads only what is
-/// still missing. So one that is canceled or fails leaves the load to the next.
-pub(super) struct Turns<K>(Mutex<HashMap<K, Weak<AsyncMutex<()>>>>);
+/// still missing. So one that is canceled or fails leaves the load to the next. Rules have their own turns,
+/// because an interactive reader may spend its turn in a queue.
+pub(super) struct Turns<K>(Mutex<HashMap<(Workload, K), Weak<Turn>>>);
+
+type Turn = AsyncMutex<()>;
 
 impl<K: Hash + Eq, T> Cache<K, T> {
     pub(super) fn new(bytes_max: usize) -> Self {
         let entries = Mutex::new(Entries { by_key: LruCache::unbounded(), bytes: 0 });
-        Self { entries, bytes_max, turns: Turns(Mutex::default()) }
+        Self { entries, bytes_max, turns: Turns::new() }
     }
 
     pub(super) fn get(&self, key: &K, version: Version) -> Option<Arc<Loaded<T>>> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = lock(&self.entries);
         let entry = entries.by_key.get(key).filter(|entry| entry.version == version)?;
         Some(Arc::clone(&entry.loaded))
     }
@@ -62,7 +67,7 @@ impl<K: Hash + Eq, T> Cache<K, T> {
         if bytes > self.bytes_max {
             return;
         }
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = lock(&self.entries);
         let replaced = entries.by_key.put(key, Entry { version, loaded, bytes });
         entries.bytes = entries.bytes + bytes - replaced.map_or(0, |entry| entry.bytes);
         while entries.bytes > self.bytes_max
@@ -74,16 +79,20 @@ impl<K: Hash + Eq, T> Cache<K, T> {
 }
 
 impl<K: Hash + Eq> Turns<K> {
-    pub(super) async fn take(&self, key: K) -> OwnedMutexGuard<()> {
-        self.lock_of(key).lock_owned().await
+    pub(super) fn new() -> Self {
+        Self(Mutex::default())
     }
 
-    fn lock_of(&self, key: K) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(key, Arc::downgrade(&lock));
-        lock
+    pub(super) async fn take<S>(&self, querier: &Querier<S>, key: K) -> Result<OwnedMutexGuard<()>, Error> {
+        querier.ticket.until_killed(self.turn((querier.workload, key)).lock_owned()).await
+    }
+
+    fn turn(&self, key: (Workload, K)) -> Arc<Turn> {
+        let mut turns = lock(&self.0);
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = turns.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        turns.insert(key, Arc::downgrade(&turn));
+        turn
     }
 }
 

@@ -10,10 +10,12 @@ use super::breakdown::{Breakdown, CLIENT, Measure, PROTOCOL, SERVER};
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Level {
     pub(super) table: &'static str,
-    /// The protocol comes first.
+    /// In the levels that serve breakdowns, the protocol comes first.
     pub(super) tags: &'static [&'static str],
     /// How many windows a range without a step is cut into.
     pub(super) windows: u32,
+    /// Whether it has the sums that only the detector needs.
+    pub(super) has_attempts: bool,
 }
 
 /// Declares a level that has the server's tags and these.
@@ -22,6 +24,7 @@ macro_rules! level {
         Level {
             table: $table,
             windows: $windows,
+            has_attempts: false,
             tags: &[
                 PROTOCOL, SERVER, "auto_namespace_1", "auto_environment_1", "pod_cluster_1", "region_1",
                 $($tag),*
@@ -43,6 +46,10 @@ static EDGES: Level = level!(
     "pod_cluster_0",
     "region_0"
 );
+/// The detector keeps these loaded at all times, so they have no other tag. Failed connections are only
+/// counted by the minute, which would not do for [`SERVICES`].
+pub(super) static ATTEMPTS: Level =
+    Level { table: "application.1m", tags: &[SERVER], windows: 30, has_attempts: true };
 
 /// The tags whose values may be displayed with qualifiers.
 const RESOURCE_TAGS: [&str; 3] = ["auto_service", "pod_cluster", "region"];

@@ -6,7 +6,7 @@
 use std::{
     collections::HashMap,
     ops::Range,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use metaflow_query::{Coverage, ROWS_MAX, selection::field};
@@ -17,6 +17,7 @@ use super::{
     breakdown::Breakdown,
     cache::{Cache, Loaded, Version},
     level::Level,
+    lock,
     window::{self, Row, Window},
 };
 
@@ -80,7 +81,7 @@ impl Windows {
     }
 
     fn watch(&self, series: Series, service: String, watch: Watch) {
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = lock(&self.watched);
         watched.retain(|_, other| other.read_at.saturating_add(WATCHED_SECONDS) >= watch.read_at);
         let key = (series, service);
         if key.1.len() <= NAME_BYTES_MAX && (watched.len() < WATCHED_MAX || watched.contains_key(&key)) {
@@ -90,7 +91,7 @@ impl Windows {
 
     /// As many of the services that are watched as have at most this many rows in a window.
     fn watched(&self, series: Series, rows_max: usize) -> Vec<String> {
-        let watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let watched = lock(&self.watched);
         let mut rows = 0;
         let fitting = watched.iter().filter(|((own, _), _)| *own == series).take_while(|(_, watch)| {
             rows += watch.rows;
@@ -126,8 +127,7 @@ impl<'a, S: QueryBackend> Loader<'a, S> {
         while let Some(run) = self.next_run() {
             let is_refresh = self.seconds(&run).len() <= (2 * self.series.width + REFRESHED_SECONDS) as usize;
             let owner = self.service.clone().filter(|_| !is_refresh);
-            let turn = shared.cache.turns.take(self.key(owner, &(0..0)));
-            let _turn = querier.ticket.until_killed(turn).await?;
+            let _turn = shared.cache.turns.take(querier, self.key(owner, &(0..0))).await?;
             if self.next_run().is_some_and(|still| still == run) {
                 let rows_max = if is_refresh { ROWS_PER_STATEMENT / run.len() } else { 0 };
                 self.load(run, rows_max).await?;

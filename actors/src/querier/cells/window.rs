@@ -4,7 +4,7 @@ use std::{fmt, ops::Range, time::Duration};
 
 use metaflow_query::{
     ROWS_MAX, Selection,
-    selection::{Aggregate, Expr, ExprKind, Step, TimeRange, field},
+    selection::{Aggregate, Expr, ExprKind, Literal, Step, TimeRange, field},
 };
 use serde::{
     Deserialize, Deserializer,
@@ -18,38 +18,48 @@ const SEPARATOR: u8 = 0xff;
 /// What the allocator adds to the two allocations of a row.
 const OVERHEAD_BYTES: usize = 32;
 
-pub(super) type Window = Loaded<Vec<Row>>;
+pub(in crate::querier) type Window = Loaded<Vec<Row>>;
 
 #[derive(Debug, Clone)]
-pub(super) struct Row {
+pub(in crate::querier) struct Row {
     /// The values of the level's tags. One allocation keeps it small, and quick to look up.
-    pub(super) key: Box<[u8]>,
-    pub(super) sums: Sums,
+    pub(in crate::querier) key: Box<[u8]>,
+    pub(in crate::querier) sums: Sums,
     /// Latencies in microseconds, each with its count. A count beyond 32 bits takes several entries.
-    pub(super) histogram: Box<[(u32, u32)]>,
+    pub(in crate::querier) histogram: Box<[(u32, u32)]>,
 }
 
 /// The first columns of a [`selection`].
 #[derive(Debug, Clone, Copy, Deserialize)]
-pub(super) struct Sums {
-    pub(super) requests: u64,
-    pub(super) client_errors: u64,
-    pub(super) server_errors: u64,
-    pub(super) timeouts: u64,
-    pub(super) pending: u64,
-    pub(super) first: u32,
-    pub(super) last: u32,
+pub(in crate::querier) struct Sums {
+    pub(in crate::querier) requests: u64,
+    pub(in crate::querier) client_errors: u64,
+    pub(in crate::querier) server_errors: u64,
+    pub(in crate::querier) timeouts: u64,
+    pub(in crate::querier) pending: u64,
+    /// These three are 0 unless [`Level::has_attempts`].
+    pub(in crate::querier) responses: u64,
+    pub(in crate::querier) failed_connections: u64,
+    /// The sum of the latencies.
+    pub(in crate::querier) micros: f64,
+    pub(in crate::querier) first: u32,
+    pub(in crate::querier) last: u32,
     /// The highest latency.
-    pub(super) micros_max: Option<u64>,
-    pub(super) side: u8,
+    pub(in crate::querier) micros_max: Option<u64>,
+    pub(in crate::querier) side: u8,
 }
 
 /// Selects the [`Row`]s of a range, or of each of its windows of a `width`, which their first times tell.
 pub(super) fn selection(level: &Level, range: &Range<u32>, width: Option<u32>) -> Selection {
     let counters = ["request", "client_error", "server_error", "timeout", "pending"];
+    let attempts = ["response", "failed_connection", "rrt"].map(|metric| match level.has_attempts {
+        true => Expr::from(Aggregate::Sum(metric.into())),
+        false => Expr::from(Literal::Integer(0)),
+    });
     let mut selection = Selection::new(level.table)
         .range(TimeRange::between(range.start.into(), u64::from(range.end) - 1))
         .select(counters.map(|counter| Aggregate::Sum(counter.into())))
+        .select(attempts)
         .select([Aggregate::Min("time".into()), Aggregate::Max("time".into()), Aggregate::Max("rrt".into())])
         .group_by([ExprKind::Side.into()])
         .select([Aggregate::Distribution("rrt".into())])
@@ -61,7 +71,7 @@ pub(super) fn selection(level: &Level, range: &Range<u32>, width: Option<u32>) -
 }
 
 impl Row {
-    pub(super) fn values(&self) -> impl Iterator<Item = &str> {
+    pub(in crate::querier) fn values(&self) -> impl Iterator<Item = &str> {
         self.key.split(|byte| *byte == SEPARATOR).map(|value| str::from_utf8(value).unwrap_or_default())
     }
 
@@ -122,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_row_keeps_any_names_and_large_counts() {
-        let line = r#"[9, 0, 0, 0, 0, 60, 119, null, 2, "10 20 1 4294967297", "HTTP", "", "a\u0000ÿ"]"#;
+        let line = r#"[9,0,0,0,0,0,0,0,60,119,null,2, "10 20 1 4294967297", "HTTP", "", "a\u0000ÿ"]"#;
         let row: Row = serde_json::from_str(line).unwrap();
         assert_eq!(Vec::from_iter(row.values()), ["HTTP", "", "a\0ÿ"]);
         assert_eq!(*row.histogram, [(10, 1), (20, u32::MAX), (20, 2)]);

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::query::{ServiceStats, TopRequest, is_service_name};
-use metaflow_query::filter::{Filter, Scope};
 
 use super::{Error, Querier, QueryBackend, keys};
-use crate::querier::cells::{Breakdown, CLIENT, Cell, Cells, Measure, PROTOCOL, Period, Reader, SERVER};
+use crate::querier::cells::{
+    Breakdown, CLIENT, Cell, Cells, Measure, PROTOCOL, Period, Reader, SERVER, UNFILTERED,
+};
 
 /// Pending requests are counted at each minute boundary, and those rows arrive a little later.
 const PENDING_SECONDS: u32 = 70;
@@ -40,8 +41,8 @@ pub async fn read<S: QueryBackend>(
     let reader = Reader::new(querier, now).await?;
     let end = request.until.unwrap_or(now).saturating_add(1).min(reader.counted_until());
     let breakdown = |seconds: u32, keys: &[&str], measure| {
-        let filter = Filter { scope: Scope::Services, terms: vec![] };
-        Breakdown::new(&Period::new(end.saturating_sub(seconds)..end), &filter, ROWS_MAX).by(keys, measure)
+        Breakdown::new(&Period::new(end.saturating_sub(seconds)..end), &UNFILTERED, ROWS_MAX)
+            .by(keys, measure)
     };
     let figures = breakdown(request.seconds, &[SERVER, PROTOCOL], Measure::All);
     let callers = breakdown(request.seconds, &[SERVER, PROTOCOL, CLIENT], Measure::Requests);

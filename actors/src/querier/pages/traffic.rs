@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use metaflow_api::services::{ChartQueries, Page, PendingPoint, ServiceTraffic, TrafficParams, TrafficPoint};
-use metaflow_query::ROWS_DEFAULT;
+use metaflow_query::{ROWS_DEFAULT, selection::step_for};
 
 use super::{
     Error, Pages, QueryBackend,
     map::{BY_SERVICE, grouping},
 };
-use crate::querier::cells::{Breakdown, CLIENT, Cells, Figures, Measure, SERVER, step_for};
+use crate::querier::cells::{Breakdown, CLIENT, Cells, Figures, Measure, SERVER};
 
 const POINTS: u32 = 120;
 /// A group of services has the steps of the sparklines, whose windows it shares.

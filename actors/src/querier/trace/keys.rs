@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(selections.len(), 1 + (2 * 4_000 + 4_000 + 3_999 + 2 * 4_000_usize).div_ceil(VALUES_MAX));
         let mut all = String::new();
         for selection in selections {
-            let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
+            let statement = selection.compile(&metaflow_query::Request::at(1_700_000_000)).unwrap();
             let sql = statement.sql;
             assert_eq!(statement.columns.len(), LOOKUP_COLUMNS + usize::from(sql.contains("trace_id IN")));
             assert!(sql.contains("toDateTime(1700000000"), "{sql}");

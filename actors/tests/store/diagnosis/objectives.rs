@@ -1,5 +1,6 @@
 //! Error budgets: whose failed connections are, and what an objective for a method covers.
 
+use metaflow_actors::querier::diagnosis;
 use metaflow_actors::store::Store;
 use metaflow_api::objectives::{Objective, ObjectiveChange};
 use metaflow_diagnosis::objectives::{self, Book};
@@ -79,7 +80,7 @@ async fn a_dead_service_spends_its_budget() {
     });
     let book = Book::new(&settings.collect());
     let (supervisor, querier) = kit::querier(store).await;
-    let source = querier.at(NEW_YEAR);
+    let source = diagnosis::source(&querier, NEW_YEAR);
     let all = objectives::status(&source, &book, None, NEW_YEAR).await.unwrap().objectives;
     assert_eq!(all.len(), expected.len(), "{all:#?}");
     for (objective, counts) in &expected {

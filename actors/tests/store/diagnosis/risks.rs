@@ -1,5 +1,6 @@
 //! Incidents about risks end on evidence, and not on silence.
 
+use metaflow_actors::querier::diagnosis;
 use metaflow_diagnosis::{Context, Detector, incident};
 
 use crate::kit::{self, NEW_YEAR};
@@ -32,7 +33,7 @@ async fn a_risk_outlasts_silence_and_ends_with_good_samples() {
         store.rows(&insert).await.unwrap();
     }
     let (supervisor, querier) = kit::querier(store).await;
-    let (source, mut context) = (querier.at(NEW_YEAR), Context::default());
+    let (source, mut context) = (diagnosis::source(&querier, NEW_YEAR), Context::default());
     for (time, expected) in
         [(SILENT_FROM, [false; 2].as_slice()), (SILENT_FROM + 2_400, &[]), (NEW_YEAR, &[true; 2])]
     {

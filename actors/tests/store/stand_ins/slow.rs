@@ -114,7 +114,7 @@ async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
             let statement = kit::statement(&store, &raw, NEW_YEAR).await;
             assert_eq!(result(&store, &statement.sql).await, expected, "{tables:?}");
             assert!(statement.notes.concat().contains("have no client"), "{tables:?}");
-            let facts = metaflow_query::view::Fact::select(true);
+            let facts = metaflow_counting::view::Fact::select(true);
             let lost = run(&store, &distributed(&facts, &servers), &settings).await.unwrap();
             assert!(lost.iter().any(|row| row.starts_with("2 |") && !row.ends_with("| 0")), "{lost:?}");
         }

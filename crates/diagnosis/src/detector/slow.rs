@@ -30,7 +30,7 @@ const QUEUES_MAX: usize = 20;
 pub(super) struct Trends {
     /// The end of the last of them, and the objectives that they were judged by.
     judged: (u32, Option<Book>),
-    reference: (u32, BTreeMap<Target, Vec<Minute>>),
+    reference: (u32, BTreeMap<String, Vec<Minute>>),
     pub(super) outlines: BTreeMap<String, Outline>,
     /// Those of the suspects and of the open incidents.
     pub(super) minutes: BTreeMap<Target, Vec<Minute>>,
@@ -62,8 +62,8 @@ impl Trends {
         let is_whole = |it: &Symptom| it.reading.as_ref().is_none_or(|it| it.endpoint.is_none());
         let whole = Vec::from_iter(watched.iter().filter(|(_, it)| is_whole(it)).map(|(name, _)| *name));
         let (mut outlines, mut endpoints) = try_join!(reader.outlines(), reader.suspect_endpoints(&whole))?;
-        for (target, periods) in &self.reference.1 {
-            outlines.entry(target.service.clone()).and_modify(|it| it.history.extend(periods));
+        for (service, periods) in &self.reference.1 {
+            outlines.entry(service.clone()).and_modify(|it| it.history.extend(periods));
         }
         let suspects = survey::trending(&outlines, book);
         self.notes = Vec::from_iter((!suspects.left_out.is_empty()).then(|| {

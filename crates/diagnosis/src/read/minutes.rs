@@ -7,11 +7,11 @@ use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection,
 use serde::Deserialize;
 
 use super::{Keyed, Reader, SERIES_ROWS_MAX, count_columns, exceeds, step, sum, within};
-use crate::Source;
 use crate::health::trend::{ENDPOINT_ADDED_MICROS_MIN, ENDPOINT_FAILURES_MIN, LADDER_MICROS, Minute, Target};
 use crate::objectives::{FAST_BURN, SLOW_BURN};
 use crate::series::{Counts, ratio};
 use crate::survey::Outline;
+use crate::{ServiceFigures, Source};
 
 /// Six hours of their minutes stay below [`SERIES_ROWS_MAX`].
 const TARGETS_PER_QUERY: usize = 500;
@@ -20,6 +20,7 @@ const CLOSING_SECONDS: u32 = 15;
 /// The survey's latest minutes, and the time before them that it reads with every minute.
 const LATEST_SECONDS: u32 = 240;
 const NEAR_SECONDS: u32 = 1_800;
+const OUTLINE_STEP_SECONDS: u32 = 300;
 const ENDPOINTS_MAX: u64 = 100;
 
 /// What follows the counts in a row of [`figures`].
@@ -42,7 +43,7 @@ struct Row {
     fourth_key: Option<Key>,
 }
 
-/// The keys after the service are an endpoint, a method, a time and a flag. A selection has some of them.
+/// The keys after the service are an endpoint, a method and a time. A selection has some of them.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Key {
@@ -59,31 +60,32 @@ impl<S: Source> Reader<'_, S> {
     /// Coarse figures of all services for the last half hour.
     pub(crate) async fn outlines(&self) -> Result<BTreeMap<String, Outline>, S::Error> {
         let latest = self.closed().saturating_sub(LATEST_SECONDS);
-        let is_latest = field("time").compare(Operator::GreaterEqual, latest);
-        let selection =
-            figures("application.1m", &(self.closed().saturating_sub(NEAR_SECONDS)..self.closed()), None)
-                .step(step(300))
-                .group_by([is_latest.into()]);
         let mut outlines: BTreeMap<String, Outline> = BTreeMap::new();
-        for row in self.all::<Keyed<Row>>("services", selection).await? {
-            let is_latest = matches!(row.1.third_key, Some(Key::Number(1)));
-            let (Target { service, .. }, period) = convert(row);
-            let outline = outlines.entry(service).or_default();
-            if is_latest {
-                outline.latest = plus(outline.latest, &period)
+        let mut each = |figures: ServiceFigures<'_>| {
+            let outline = outlines.entry(figures.service.to_owned()).or_default();
+            outline.has_server_side |= figures.is_server_side;
+            if figures.time >= latest {
+                outline.latest = plus(outline.latest, &period_of(&figures, 60));
             } else {
-                outline.history.push(period)
+                append(&mut outline.history, period_of(&figures, OUTLINE_STEP_SECONDS));
             }
-        }
+        };
+        let near = self.closed().saturating_sub(NEAR_SECONDS)..self.closed();
+        self.source.services(near, 60, &mut each).await?;
         outlines.remove("");
         Ok(outlines)
     }
 
     /// Coarser figures for the hours before those, which change little.
-    pub(crate) async fn reference(&self) -> Result<BTreeMap<Target, Vec<Minute>>, S::Error> {
+    pub(crate) async fn reference(&self) -> Result<BTreeMap<String, Vec<Minute>>, S::Error> {
         let [from, to] =
             [SLOW_BURN.long_seconds, NEAR_SECONDS / 2].map(|ago| self.closed().saturating_sub(ago));
-        self.periods(figures("application.1m", &(from..to), None).step(step(NEAR_SECONDS))).await
+        let mut all: BTreeMap<String, Vec<Minute>> = BTreeMap::new();
+        let mut each = |figures: ServiceFigures<'_>| {
+            append(all.entry(figures.service.to_owned()).or_default(), period_of(&figures, NEAR_SECONDS));
+        };
+        self.source.services(from..to, NEAR_SECONDS, &mut each).await?;
+        Ok(all)
     }
 
     /// The minutes of these targets, the oldest first. `latency_ms` is that of an objective.
@@ -290,6 +292,26 @@ fn convert(Keyed(counts, row): Keyed<Row>) -> (Target, Minute) {
     let slow = [first, second, third, fourth, objective].map(|within| (timed - within).max(0.0));
     let minute = Minute { time, counts: Counts { failed_connections, ..counts }, timed, slow };
     (Target { service, endpoint: names.next(), method: names.next() }, minute)
+}
+
+/// The figures as a part of the period of this length that has their time.
+fn period_of(figures: &ServiceFigures<'_>, seconds: u32) -> Minute {
+    let mut period = Minute::of(figures.time / seconds * seconds, figures.counts);
+    for &(micros, count) in figures.latencies {
+        period.timed += f64::from(count);
+        for (slow, _) in period.slow.iter_mut().zip(LADDER_MICROS).filter(|(_, limit)| micros > *limit) {
+            *slow += f64::from(count);
+        }
+    }
+    period
+}
+
+/// Adds a part to the last of the periods, or starts the next.
+fn append(periods: &mut Vec<Minute>, part: Minute) {
+    match periods.last_mut().filter(|last| last.time == part.time) {
+        Some(last) => *last = plus(*last, &part),
+        None => periods.push(part),
+    }
 }
 
 fn plus(sum: Minute, more: &Minute) -> Minute {

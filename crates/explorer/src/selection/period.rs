@@ -3,12 +3,10 @@
 use std::ops::Range;
 
 use metaflow_api::common::{self, PageRequest};
-use metaflow_query::Error;
+use metaflow_query::{Error, selection::step_for};
 
 /// The minutes before this are in the rollups, so a statement that ends here reads no raw rows.
 const CLOSED: &str = "time < closedUntil()";
-const WIDTHS: [u32; 17] =
-    [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 21_600, 43_200, 86_400];
 
 #[derive(Debug, Clone)]
 pub(crate) struct Period {
@@ -65,8 +63,7 @@ impl Period {
 
     /// The width of the buckets in a chart with at most this many.
     pub(crate) fn bucket_seconds(&self, buckets: u32) -> u32 {
-        let least = self.length().div_ceil(buckets);
-        WIDTHS.into_iter().find(|width| *width >= least).unwrap_or(WIDTHS[WIDTHS.len() - 1])
+        step_for(self.length(), buckets).min(86_400)
     }
 
     /// Like [`Self::bucket_seconds`], in whole rows of the rollups. Buckets of half an hour would need a

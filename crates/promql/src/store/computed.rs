@@ -13,7 +13,7 @@ use metaflow_query::{
         Column, Each, Error, Labels, Matcher, NAME, Pattern, SearchGuard, tags, text, unexpected_row,
     },
     selection::{Aggregate, Expr, ExprKind, Predicate, Step, TimeRange, field},
-    view::window_end,
+    window_end,
 };
 use metaflow_schema::{
     enums::{Kind, SpanKind},

@@ -98,7 +98,7 @@ impl Filter {
 }
 
 /// Whether the rollups by edge have a tag.
-pub fn is_edge_tag(name: &str) -> bool {
+fn is_edge_tag(name: &str) -> bool {
     let (Lookup::One(tag) | Lookup::Either(_, tag)) = calls().tag(name) else {
         return SERVICE_TAGS.contains(&name.trim_end_matches("_0").trim_end_matches("_1"));
     };

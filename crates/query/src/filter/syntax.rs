@@ -31,7 +31,7 @@ pub struct Site<'a> {
 }
 
 impl Written<'_> {
-    pub fn has_minus(&self) -> bool {
+    pub(super) fn has_minus(&self) -> bool {
         self.text.starts_with('-')
     }
 

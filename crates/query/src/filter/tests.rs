@@ -7,14 +7,19 @@ use super::{
     syntax::{site_at, term},
     *,
 };
-use crate::{Compiled, compile};
+use crate::{Compiled, Request, Selection, compile};
 
-const REQUEST: Request<'static> =
-    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
+const REQUEST: Request<'static> = Request::at(1_700_000_000);
 
 fn searches(text: &str) -> String {
     let tags = ["auto_service", "endpoint", "request_resource", "response_exception"];
     format!("({})", tags.map(|tag| format!("{tag} ILIKE '%{text}%'")).join(" OR "))
+}
+
+#[track_caller]
+fn filtered(table: &str, filter: &Filter) -> Selection {
+    let add = |selection: Selection, condition: &String| selection.sql_filter(condition, &REQUEST);
+    filter.conditions().iter().try_fold(Selection::new(table), add).unwrap()
 }
 
 /// The filter has this SQL, and its predicate compiles to the same statement.
@@ -27,7 +32,7 @@ fn check(scope: Scope, text: &str, expected: &str) {
         Logs => "logs",
         _ => "requests",
     };
-    let selection = filter.apply(Selection::new(table).select([crate::selection::field("time")])).unwrap();
+    let selection = filtered(table, &filter).select([crate::selection::field("time")]);
     let condition = if expected.is_empty() { String::new() } else { format!("WHERE {expected}") };
     let Compiled::Select(written) =
         compile(&format!("SELECT time FROM {table} {condition}"), &REQUEST).unwrap()
@@ -144,14 +149,6 @@ fn an_invalid_term_has_a_message_and_a_position() {
 }
 
 #[test]
-fn an_unknown_tag_has_no_position_in_the_generated_sql() {
-    let selection = Selection::new("requests").select([crate::selection::field("time")]);
-    let selection = Filter::parse("a endpont=b", Requests).unwrap().apply(selection).unwrap();
-    let error = selection.compile(&REQUEST).unwrap_err();
-    assert_eq!(error.to_string(), "requests has no tag or metric endpont; did you mean endpoint?");
-}
-
-#[test]
 fn terms_tell_which_table_they_need() {
     for (text, expected) in [
         ("host=a domain=b method=GET port=80 k8s.label.app=a namespace=a shop /cart", (false, false)),
@@ -195,7 +192,7 @@ proptest! {
 
     #[test]
     fn any_text_has_a_predicate_and_a_site(text in r#"(host|code|5xx|[ =~!<'",\\%*`🛒-]){0,10}"#) {
-        Filter::parse_leniently(&text, Spans).0.predicate("spans").unwrap();
+        filtered("spans", &Filter::parse_leniently(&text, Spans).0);
         for (caret, _) in text.char_indices() {
             prop_assert!(text.get(site_at(&text, caret).bytes).is_some());
         }

@@ -7,6 +7,7 @@
 use metaflow_counting::{
     rules::{Counting, Links, REQUEST_COLUMNS, SERVER_COLUMNS, Side, findings::SpanPlan, peers::Peers},
     sql::Seconds,
+    view::Progress,
 };
 use metaflow_schema::{
     Table,
@@ -27,7 +28,7 @@ use super::{
 use crate::{
     clock::format_time,
     render::{Registry, Sql, counting::Counts, select::Plan, text},
-    rollup::{Freshness, Progress},
+    rollup::Freshness,
 };
 
 /// Columns that identify the observation point. A query of metrics that refers to one gets all observations.
@@ -89,7 +90,7 @@ fn names_observations(plan: &Plan) -> bool {
 }
 
 fn used_columns(plan: &Plan) -> Vec<&'static str> {
-    let arguments = plan.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+    let arguments = plan.registry.arguments();
     // A row ID contains the observation point, but `argMax(_id, rrt)` only asks for an example.
     let row_id = tag::parts(&TagValue::RowId);
     let arguments = arguments.filter(|argument| !row_id.contains(argument));

@@ -10,7 +10,7 @@ use metaflow_counting::{
 use metaflow_schema::{Table, rollup::Rollup};
 
 use super::{budget::Budget, context::Context, metric::row_seconds, needs::Needs};
-use crate::{render::Sql, rollup::Freshness, view::window_end};
+use crate::{render::Sql, rollup::Freshness, window_end};
 
 /// Agents write the rows of a minute in parts that end at the multiples of this.
 const PART_SECONDS: u32 = 20;

@@ -18,7 +18,7 @@ pub(super) fn includes(family: &'static LogicalTable, metric: &'static Metric) -
 }
 
 pub(super) fn are_aggregated(registry: &Registry) -> bool {
-    registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments).any(are_in)
+    registry.arguments().any(are_in)
 }
 
 pub(super) fn are_used(plan: &Plan) -> bool {

@@ -66,14 +66,15 @@ fn sorted_by_time(selection: &Selection, request: &Request<'_>) -> Option<(&'sta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Compiled, Options, Statement, StoreView, compile_for, view::Contents};
+    use crate::{Compiled, Options, Statement, StoreView, compile_for};
+    use metaflow_counting::view::Contents;
 
     const NOW: u32 = 1_700_000_000;
     const LIST: &str = "SELECT endpoint FROM requests WHERE time >= now() - {} ORDER BY start_time DESC";
 
     /// Compiles a query for a table with this many rows.
     fn compiled(sql: &str, look: Option<Look>, stored_rows: i64) -> Statement {
-        let request = Request { database: None, now_seconds: NOW, timezone: None, is_distributed: false };
+        let request = Request::at(NOW);
         let facts = LISTED_TABLES.map(|table| ((Fact::Rows as u8, table.number), stored_rows)).into();
         let view =
             StoreView { contents: Contents { facts, ..Contents::default() }.into(), ..StoreView::default() };

@@ -117,7 +117,7 @@ impl Rollups<'_> {
                     })
                 })
         };
-        let mut arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+        let mut arguments = self.registry.arguments();
         self.context.preferred == Some(if level == Level::Edge { Side::Client } else { Side::Server })
             && self
                 .registry
@@ -237,8 +237,7 @@ impl Rollups<'_> {
 pub(super) fn inputs(registry: &Registry) -> Vec<Sql> {
     // A part selects at least one column.
     let mut inputs = vec![Sql::Column("time")];
-    let arguments = registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-    for sql in registry.keys.iter().chain(arguments) {
+    for sql in registry.keys.iter().chain(registry.arguments()) {
         sql.walk(&mut |part| {
             if matches!(part, Sql::Column(_) | Sql::Computed(_) | Sql::Side) && !inputs.contains(part) {
                 inputs.push(part.clone());

@@ -30,8 +30,7 @@ pub(super) fn name_peers(
     range: Range,
     filter: Option<Sql>,
 ) -> (Option<Sql>, Option<Peers>) {
-    let arguments = registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-    let mut columns = peer_tags(table, registry.keys.iter().chain(arguments).chain(&filter));
+    let mut columns = peer_tags(table, registry.keys.iter().chain(registry.arguments()).chain(&filter));
     if !context.grouped && columns.len() > LISTED_TAGS_MAX {
         let filtered = peer_tags(table, &filter);
         let is_kept = |name: &str| name.starts_with("auto_") || filtered.iter().any(|it| it.name == name);

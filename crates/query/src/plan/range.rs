@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn an_old_range_that_splits_a_minute_is_exact_or_has_a_note() {
-        let request = Request { database: None, now_seconds: 100_000, timezone: None, is_distributed: false };
+        let request = Request::at(100_000);
         let (source, clock) = (resolve("application").unwrap(), Clock::new(&request).unwrap());
         for (lower, upper, interval, has_note) in [
             (90_010, 90_049, 1, false),
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn a_rules_range_ends_with_the_last_whole_row_before_now() {
-        let request = Request { database: None, now_seconds: 6_030, timezone: None, is_distributed: false };
+        let request = Request::at(6_030);
         let options = crate::Options { ends_ranges_now: true, ..Default::default() };
         let clock = Clock::new(&request).unwrap().with_options(options);
         for (name, lower, upper, expected) in [

@@ -91,10 +91,9 @@ fn lists_many_clients(context: &Context<'_>, registry: &Registry, needs: &Needs)
 
 /// The condition that a row has one of the attributes by which requests are selected or aggregated.
 pub(super) fn has_attribute(context: &Context<'_>, registry: &Registry, filter: Option<&Sql>) -> Option<Sql> {
-    let arguments = registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
     let is_aggregated = context.is_aggregated || context.selection.distinct;
     let mut values = vec![];
-    for sql in registry.keys.iter().chain(arguments).filter(|_| is_aggregated).chain(filter) {
+    for sql in registry.keys.iter().chain(registry.arguments()).filter(|_| is_aggregated).chain(filter) {
         sql.walk(&mut |part| {
             if let Sql::Call("arrayElement", operands) = part
                 && matches!(operands[..], [Sql::Column("attributes"), Sql::Text(_)])

@@ -106,7 +106,7 @@ impl StoredCounts<'_> {
             is_aligned && micros.is_multiple_of(u64::from(period_seconds) * 1_000_000)
         });
         let bucket = self.context.bucket_key().filter(|_| has_whole_periods);
-        let conditions = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+        let conditions = self.registry.arguments();
         let groups = self.registry.keys.iter().filter(|key| Some(*key) != bucket.as_ref());
         groups.chain(conditions).all(|it| fits(it, address.is_some_and(|ip| is_service_address(it, ip))))
             && filter.iter().all(|it| fits(it, false))

@@ -59,8 +59,7 @@ impl Writer<'_> {
         if counting.rule.joined.is_none() {
             return false;
         }
-        let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        let uses = Sql::Tuple(self.registry.keys.iter().chain(arguments).cloned().collect());
+        let uses = Sql::Tuple(self.registry.keys.iter().chain(self.registry.arguments()).cloned().collect());
         let uses = format!("{} {}", self.out, self.rendered(&uses));
         let [counts, others] =
             [counts, others].map(|it| self.rendered(&Sql::all(it.into_iter().cloned().collect())));

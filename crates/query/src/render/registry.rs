@@ -83,6 +83,11 @@ impl Registry {
         Self { peers, ..Self::default() }
     }
 
+    /// The arguments of all aggregates.
+    pub(crate) fn arguments(&self) -> impl Iterator<Item = &Sql> {
+        self.aggregates.iter().flat_map(|aggregate| &aggregate.arguments)
+    }
+
     pub(crate) fn key(&mut self, expression: Sql) -> Sql {
         Sql::Key(position(&mut self.keys, expression))
     }

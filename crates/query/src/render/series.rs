@@ -72,8 +72,7 @@ impl Writer<'_> {
     fn samples(&mut self, range: &Sql, series: &Sql, rest: &Sql) {
         let registry = self.registry;
         let uses = |is_match: fn(&Sql) -> bool| {
-            let arguments = registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-            registry.keys.iter().chain(arguments).chain([rest]).any(|sql| contains(sql, is_match))
+            registry.keys.iter().chain(registry.arguments()).chain([rest]).any(|sql| contains(sql, is_match))
         };
         let is_raw = uses(|part| *part == Sql::Computed(VALUE_BITS));
         self.raw(" FROM (SELECT * FROM (SELECT *, toDate(time) AS day FROM ");

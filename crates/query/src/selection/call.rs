@@ -129,17 +129,6 @@ macro_rules! traversal {
 traversal!(children, operands, iter);
 traversal!(children_mut, operands_mut, iter_mut, mut);
 
-impl Predicate {
-    /// For a predicate from SQL that the user did not write, so that errors do not point into that.
-    pub(crate) fn forget_positions(&mut self) {
-        let mut open = self.operands_mut();
-        while let Some(expr) = open.pop() {
-            expr.position = Position::NONE;
-            open.extend(expr.children_mut());
-        }
-    }
-}
-
 impl From<Predicate> for Expr {
     /// 1 if the predicate holds, otherwise 0.
     fn from(predicate: Predicate) -> Self {

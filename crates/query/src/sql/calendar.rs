@@ -181,13 +181,14 @@ impl Interval {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Compiled, Request, StoreView, compile_with, rollup::Progress};
+    use metaflow_counting::view::Progress;
+
+    use crate::{Compiled, Request, StoreView, compile_with};
 
     #[test]
     fn closed_minutes_need_raw_rows_only_if_the_job_is_a_minute_late() {
         const MINUTE: u32 = 1_699_999_980;
-        let request =
-            Request { database: None, now_seconds: MINUTE + 40, timezone: None, is_distributed: false };
+        let request = Request::at(MINUTE + 40);
         // The last range starts before the retention of minutes.
         for (seconds, lag, table, end) in [
             (480, 0, "rollup.", "22:13:00"),

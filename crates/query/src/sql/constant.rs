@@ -119,7 +119,7 @@ mod tests {
 
     /// The SQL for an expression, which is a literal if it was folded.
     fn folded(text: &str) -> Result<String, Error> {
-        let request = Request { database: None, now_seconds: 1_000, timezone: None, is_distributed: false };
+        let request = Request::at(1_000);
         let Compiled::Select(statement) = compile(&format!("SELECT {text}"), &request)? else {
             panic!("{text}")
         };

@@ -17,6 +17,7 @@ use super::{
     system::{self, DEFAULT_DATABASE},
 };
 use crate::{
+    StoreView,
     clock::Clock,
     column::{ColumnKind, Value},
     error::Error,
@@ -25,7 +26,6 @@ use crate::{
     request::{ROWS_MAX, Request},
     selection::{Column, call::Callee},
     statement::{Compiled, Statement},
-    view::StoreView,
 };
 pub use format::Format;
 

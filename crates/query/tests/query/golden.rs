@@ -5,7 +5,8 @@
 
 use std::{fmt::Write as _, fs, path::Path};
 
-use metaflow_query::{Compiled, Request, Statement, StoreView, Value, compile_with, rollup::Progress};
+use metaflow_counting::view::Progress;
+use metaflow_query::{Compiled, Request, Statement, StoreView, Value, compile_with};
 
 #[test]
 fn output_matches_golden_files() {

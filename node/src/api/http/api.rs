@@ -16,7 +16,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use metaflow_actors::{
-    querier::{self, Exported, Querier, Rows},
+    querier::{self, Querier, Rows, export::Exported},
     store::{Store, regions::MissingShards},
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
@@ -106,7 +106,7 @@ pub(super) async fn run_export(
     refused: fn(&querier::Error) -> (QueryOutcome, Response),
     export: Export,
 ) -> Result<(Exported, Option<Partial>), Response> {
-    let run = async |querier: Querier<Store>| querier.export(export, clock::seconds()).await;
+    let run = async |querier: Querier<Store>| querier::export::run(&querier, export, clock::seconds()).await;
     let (mut exported, caveats) = with_caveats(services, refused, run).await?;
     exported.notes.extend(caveats.delays());
     Ok((exported, caveats.partial))

@@ -21,7 +21,8 @@ pub(super) fn quotas(offenses: &Offenses) -> Option<Check> {
 }
 
 pub(super) fn overdue(store: &Store, querier: &Querier<Store>) -> Option<Check> {
-    let suspended: Vec<_> = querier.suspended().iter().map(|it| format!("; {it} is suspended")).collect();
+    let suspended: Vec<_> =
+        querier.admission().suspended().iter().map(|it| format!("; {it} is suspended")).collect();
     let found = "in the last ten minutes, ClickHouse kept running a query long after it was canceled";
     let advice = "such a query keeps its slot until it ends; the node restarts embedded ClickHouse for that, \
                   and on another server, look for it in system.processes and restart the server";

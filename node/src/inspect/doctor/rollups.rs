@@ -1,6 +1,6 @@
 //! Reports rollups that are behind, which makes queries slow and their counts provisional.
 
-use metaflow_query::rollup::Progress;
+use metaflow_counting::view::Progress;
 
 use super::Check;
 

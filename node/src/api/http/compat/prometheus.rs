@@ -215,7 +215,8 @@ impl Backend for Blocking {
     fn blocks(&self, read: Read, each: Each<'_, Block>) -> Result<(), Error> {
         let interrupt = |error| self.interrupt(error);
         self.block_on(async {
-            let mut blocks = self.querier.read_blocks(read, clock::seconds()).await.map_err(interrupt)?;
+            let mut blocks =
+                querier::blocks::read(&self.querier, read, clock::seconds()).await.map_err(interrupt)?;
             while let Some(block) = blocks.next().await.map_err(interrupt)? {
                 each(block)?;
             }

@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
-use metaflow_actors::querier::trace::{Seed, TimeSpan};
+use metaflow_actors::querier::trace::{self, Seed, TimeSpan};
 use metaflow_api::OptStatus;
 use metaflow_otlp::{
     ids,
@@ -100,7 +100,8 @@ fn find(backend: &Blocking, id: &str, parameters: &Parameters) -> Result<Option<
     if !metaflow_traceql::is_visible(backend, parameters, id)? {
         return Ok(None);
     }
-    let trace = backend.call(async |querier| querier.trace_by_id(id, range, clock::seconds()).await)?;
+    let trace =
+        backend.call(async |querier| trace::find_by_id(querier, id, range, clock::seconds()).await)?;
     Ok((!trace.spans.is_empty()).then(|| (Traces::new(number, &trace), trace.truncated)))
 }
 
@@ -113,7 +114,7 @@ impl metaflow_traceql::Backend for Blocking {
                 Ok(Seed::TraceId(id)) if id == trace_id => Seed::TraceId(id),
                 _ => Seed::parse(row_id)?,
             };
-            querier.trace(&seed, TimeSpan { from, to }, clock::seconds()).await
+            trace::find(querier, &seed, TimeSpan { from, to }, clock::seconds()).await
         })?;
         let rows = trace.spans.iter().map(|span| (span.row.id().to_string(), span.parent.map(|(at, _)| at)));
         Ok(Assembled { rows: rows.collect(), is_truncated: trace.truncated })

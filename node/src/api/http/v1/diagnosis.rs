@@ -7,7 +7,10 @@ use axum::{
     response::Response,
     routing::get,
 };
-use metaflow_actors::{querier::Querier, store::Store};
+use metaflow_actors::{
+    querier::{Querier, diagnosis},
+    store::Store,
+};
 use metaflow_api::OptStatus;
 use metaflow_api::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use metaflow_api::endpoints as v1;
@@ -73,7 +76,7 @@ async fn examine(
     wanted: Option<&str>,
 ) -> Result<Diagnosis, Response> {
     let run = |querier: Querier<Store>| async move {
-        Detector::default().examine(&querier.at(now), context, (time, now), wanted).await
+        Detector::default().examine(&diagnosis::source(&querier, now), context, (time, now), wanted).await
     };
     let (Round { mut diagnosis, .. }, caveats) = api::with_caveats(services, api::refused, run).await?;
     diagnosis.notes.extend(caveats.store_lag.into_iter().chain(caveats.warnings));
@@ -109,7 +112,7 @@ async fn changes(
         Err(error) => return unavailable(&error),
     };
     let run = |querier: Querier<Store>| async move {
-        metaflow_diagnosis::changes(&querier.at(now), &request, &history, now).await
+        metaflow_diagnosis::changes(&diagnosis::source(&querier, now), &request, &history, now).await
     };
     match api::with_querier(&services, run).await {
         Ok((changes, partial)) => api::json(StatusCode::OK, &ServiceChanges { partial, ..changes }),

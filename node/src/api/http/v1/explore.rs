@@ -10,7 +10,10 @@ use axum::{
 };
 use futures::{FutureExt as _, future::BoxFuture};
 use metaflow_actors::{
-    querier::{Error, Querier, TailQuery},
+    querier::{
+        self, Error, Querier,
+        tail::{TailQuery, poll_sql},
+    },
     store::Store,
 };
 use metaflow_api::{
@@ -104,7 +107,8 @@ async fn respond<P, R: Serialize>(
 
 async fn patterns(reader: &Reader, selection: RowSelection) -> Result<PatternList, Error> {
     let condition = list::condition(&RowSelection { signal: Signal::Logs, ..selection }, reader.now)?;
-    let found = reader.store().0.log_patterns(condition, reader.now).await.map_err(unplaced)?;
+    let found =
+        querier::patterns::read(&reader.store().0, condition, reader.now).await.map_err(Error::unplaced)?;
     found.notes.into_iter().for_each(|note| reader.note(note));
     Ok(PatternList { patterns: found.patterns })
 }
@@ -117,17 +121,10 @@ async fn tail(reader: &Reader, request: TailRequest) -> Result<TailResponse, Err
     };
     let (listing, sql) = list::tail(&request, reader.now)?;
     let query = TailQuery { table, sql, cursor: request.cursor };
-    let new = reader.store().0.tail_sql(&query, clock::cluster_milliseconds()).await.map_err(unplaced)?;
+    let new =
+        poll_sql(&reader.store().0, &query, clock::cluster_milliseconds()).await.map_err(Error::unplaced)?;
     let rows = new.rows.into_iter().map(|cells| listing.row(cells)).collect();
     Ok(TailResponse { rows, skipped: new.skipped, cursor: new.cursor })
-}
-
-/// A position in a statement would mean nothing to the client, which has not written it.
-fn unplaced(error: Error) -> Error {
-    match error {
-        Error::Refused(error) => Error::Refused(error.unplaced()),
-        other => other,
-    }
 }
 
 impl metaflow_explorer::Store for Source {
@@ -138,9 +135,9 @@ impl metaflow_explorer::Store for Source {
         sql: &str,
         now: u32,
     ) -> Result<(Vec<R>, Vec<String>), Error> {
-        let request = Request { database: None, now_seconds: now, timezone: None, is_distributed: false };
+        let request = Request::at(now);
         // A request may have several of these large futures.
-        let mut rows = Box::pin(self.0.query(sql, &request)).await.map_err(unplaced)?;
+        let mut rows = Box::pin(self.0.query(sql, &request)).await.map_err(Error::unplaced)?;
         Ok((rows.collect().await?, rows.notes))
     }
 }

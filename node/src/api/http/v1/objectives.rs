@@ -11,7 +11,10 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::metadata::records::{revisions, settings::Error as SettingsError};
-use metaflow_actors::{querier::Querier, store::Store};
+use metaflow_actors::{
+    querier::{Querier, diagnosis},
+    store::Store,
+};
 use metaflow_api::alerts::ChangeResponse;
 use metaflow_api::objectives::{Objective, ObjectiveChange, ObjectivePreview, Objectives, ObjectivesRequest};
 use metaflow_api::{OptStatus, endpoints as v1};
@@ -51,7 +54,7 @@ async fn show(
     };
     let (book, now) = (History::of(&fleet).objectives(), clock::seconds());
     let run = |querier: Querier<Store>| async move {
-        objectives::status(&querier.at(now), &book, service.as_deref(), now).await
+        objectives::status(&diagnosis::source(&querier, now), &book, service.as_deref(), now).await
     };
     match api::with_querier(&services, run).await {
         Ok((mut objectives, partial)) => {
@@ -76,8 +79,9 @@ async fn preview(
         Err(text) => return refuse(&services, &text),
     };
     let now = clock::seconds();
-    let run =
-        |querier: Querier<Store>| async move { objectives::preview(&querier.at(now), &objective, now).await };
+    let run = |querier: Querier<Store>| async move {
+        objectives::preview(&diagnosis::source(&querier, now), &objective, now).await
+    };
     match api::with_querier(&services, run).await {
         Ok((preview, partial)) => api::json(StatusCode::OK, &ObjectivePreview { partial, ..preview }),
         Err(response) => response,

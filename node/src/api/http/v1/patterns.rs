@@ -7,6 +7,7 @@ use axum::{
     response::Response,
     routing::get,
 };
+use metaflow_actors::querier::patterns::read;
 use metaflow_api::endpoints as v1;
 use metaflow_api::patterns::{LogPatterns, LogPatternsRequest};
 
@@ -26,8 +27,7 @@ async fn patterns(
         Ok(Query(request)) => (request.filter, clock::seconds()),
         Err(rejection) => return refuse(&services, &rejection.body_text()),
     };
-    match api::with_querier(&services, |querier| async move { querier.log_patterns(filter, now).await }).await
-    {
+    match api::with_querier(&services, |querier| async move { read(&querier, filter, now).await }).await {
         Ok((patterns, partial)) => api::json(StatusCode::OK, &LogPatterns { partial, ..patterns }),
         Err(response) => response,
     }

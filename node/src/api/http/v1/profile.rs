@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
-use metaflow_actors::querier::flame::{FlameGraph, FlameQuery, FunctionTime};
+use metaflow_actors::querier::flame::{self, FlameGraph, FlameQuery, FunctionTime};
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Profile, ProfileRequest, Success, Table};
@@ -80,7 +80,12 @@ async fn find(services: &Services, request: ProfileRequest) -> Result<(FlameGrap
         from: time_start.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS)),
         to,
     };
-    api::with_caveats(services, api::refused, |querier| async move { querier.flame(&query, now).await }).await
+    api::with_caveats(
+        services,
+        api::refused,
+        |querier| async move { flame::read(&querier, &query, now).await },
+    )
+    .await
 }
 
 /// Converts to DeepFlow's ProfileTracing response format.

@@ -9,7 +9,7 @@ use axum::{
     response::Response,
     routing::post,
 };
-use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
+use metaflow_actors::querier::trace::{self, Row, Seed, Span, TimeSpan, Timing, Trace, timings};
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
@@ -62,10 +62,10 @@ pub(in crate::api::http) async fn find(
     let from = from.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS));
     api::with_caveats(services, api::refused, |querier| async move {
         let seed = Seed::parse(id)?;
-        let mut trace = querier.trace(&seed, TimeSpan { from, to }, now).await?;
+        let mut trace = trace::find(&querier, &seed, TimeSpan { from, to }, now).await?;
         // An ID from a search may stand for a row, or be older than the range of the client that opens it.
         if trace.spans.is_empty() {
-            trace = querier.trace_by_id(id.trim(), TimeRange::default(), now).await?;
+            trace = trace::find_by_id(&querier, id.trim(), TimeRange::default(), now).await?;
         }
         Ok((seed, trace))
     })

@@ -11,7 +11,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Sink, SinkExt as _, StreamExt as _, future};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use metaflow_actors::{querier::Querier, store::Store};
+use metaflow_actors::{
+    querier::{Querier, tail::poll},
+    store::Store,
+};
 use metaflow_logql::api::Tail;
 use metaflow_query::language::Parameters;
 use metaflow_schema::tables::LOGS;
@@ -128,7 +131,7 @@ async fn follow(sink: &mut (impl Sink<Message> + Unpin), services: &Services, ta
         let mut reason = "the node is starting".to_owned();
         let explain = |failure: &Failure| reason = classify(failure).3;
         let run = |querier: Querier<Store>| async move {
-            querier.tail(&LOGS, cursor, clock::cluster_milliseconds(), read).await.inspect_err(explain)
+            poll(&querier, &LOGS, cursor, clock::cluster_milliseconds(), read).await.inspect_err(explain)
         };
         let Ok(((mut update, next), partial)) = api::with_querier_or(services, refused_as_text, run).await
         else {

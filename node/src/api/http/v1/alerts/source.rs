@@ -12,7 +12,7 @@ use metaflow_intake_formats::{
 };
 use metaflow_intake_server::Backend as _;
 use metaflow_promql::Series;
-use metaflow_query::language::{Backend, Error, NAME};
+use metaflow_query::language::{Backend, Error, NAME, text};
 use metaflow_query::{Compiled, ROWS_DEFAULT, Request, rollup::Freshness};
 use metaflow_quota::Principal;
 use metaflow_schema::native_histogram::NativeHistogram;
@@ -69,7 +69,7 @@ impl Source for Services {
     ) -> Result<(Vec<Series>, Caveats), String> {
         let missing = MissingShards::default();
         let querier = self.querier.require()?.for_rule(principal).recording(&missing);
-        let request = Request { database: None, now_seconds: time, timezone: None, is_distributed: false };
+        let request = Request::at(time);
         let (query, limit) = without_default_limit(query, &request);
         let mut rows = querier.query::<Vec<Value>>(&query, &request).await.map_err(|it| it.to_string())?;
         let mut samples = vec![];
@@ -132,14 +132,6 @@ fn as_sent(series: &Series) -> formats::Series {
         });
     }
     sent
-}
-
-fn text(cell: Value) -> String {
-    match cell {
-        Value::Null => String::new(),
-        Value::String(text) => text,
-        other => other.to_string(),
-    }
 }
 
 fn caveats(services: &Services, missing: &MissingShards, freshness: Freshness) -> Caveats {
