@@ -324,13 +324,13 @@ impl<S: QueryBackend> Querier<S> {
     /// Records what a statement's result is subject to, and submits it.
     async fn start_statement(&self, statement: &Statement, format: &str) -> Result<Body, Error> {
         self.record_freshness(statement);
-        self.validate(&statement.regexes, &statement.limits).await?;
+        self.validate(&statement.regexes).await?;
         self.submit_as(&statement.sql, &statement.limits, format)
     }
 
-    async fn validate(&self, regexes: &Regexes, limits: &Limits) -> Result<(), Error> {
+    async fn validate(&self, regexes: &Regexes) -> Result<(), Error> {
         let Some(probe) = regexes.probe() else { return Ok(()) };
-        let mut body = self.submit(&probe, &Limits { rows: 1, ..*limits })?;
+        let mut body = self.submit(&probe, &Limits { rows: 1 })?;
         loop {
             match body.next().await {
                 Ok(Some(_)) => {}

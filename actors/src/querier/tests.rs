@@ -85,7 +85,7 @@ async fn until(what: &str, condition: &dyn Fn() -> bool) {
 }
 
 /// The limits of a statement that tests submit directly, which puts it in the mailbox at once.
-const LIMITS: Limits = Limits { rows: 10, readonly: true };
+const LIMITS: Limits = Limits { rows: 10 };
 
 async fn read(mut body: Body) -> Result<Vec<u8>, Error> {
     let mut bytes = vec![];
@@ -104,7 +104,7 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
     let [first, unread] = [(); 2].map(|()| querier.submit("a", &LIMITS).unwrap());
     let last = querier.recording(&missing).submit("a", &LIMITS).unwrap();
     let rule = querier.for_rule(Principal::system()).submit("a", &LIMITS).unwrap();
-    let other = querier.submit("a", &Limits { rows: 1, ..LIMITS }).unwrap();
+    let other = querier.submit("a", &Limits { rows: 1 }).unwrap();
     until("the rule runs apart, and other limits wait", &|| {
         executions() == 2 && querier.admission.waiting() == 1
     })

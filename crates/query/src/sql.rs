@@ -118,8 +118,7 @@ fn explained(statement: crate::statement::Statement, explain: Option<Explain>) -
             Compiled::Catalog { columns, rows: vec![vec![Value::Text(statement.sql)]], more: None }
         }
         Some(Explain::Plan) => {
-            let (sql, limits) =
-                (derived::explain(&statement.sql), Limits { rows: ROWS_DEFAULT, ..statement.limits });
+            let (sql, limits) = (derived::explain(&statement.sql), Limits { rows: ROWS_DEFAULT });
             let notes = [&statement.reads[..], &statement.notes].concat();
             Compiled::Select(crate::statement::Statement { sql, columns, limits, notes, ..statement })
         }

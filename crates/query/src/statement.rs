@@ -70,8 +70,6 @@ pub struct Coverage {
 pub struct Limits {
     /// Maximum number of result rows. The statement's own `LIMIT` never exceeds it.
     pub rows: u64,
-    /// Whether the statement is read-only.
-    pub readonly: bool,
 }
 
 impl Limits {
@@ -79,7 +77,7 @@ impl Limits {
     pub fn settings(&self) -> [(&'static str, String); 3] {
         [
             // With `readonly = 1`, ClickHouse would reject the other settings in this list.
-            ("readonly", if self.readonly { "2" } else { "0" }.to_owned()),
+            ("readonly", "2".to_owned()),
             ("max_result_rows", self.rows.to_string()),
             // Leaves room for the copies in a distributed statement.
             ("max_query_size", (4 << 20).to_string()),
@@ -111,7 +109,7 @@ impl Coverage {
 
 impl Statement {
     pub(crate) fn new(sql: String, columns: Vec<ResultColumn>, rows: u64) -> Self {
-        let limits = Limits { rows, readonly: true };
+        let limits = Limits { rows };
         Self {
             sql,
             columns,
