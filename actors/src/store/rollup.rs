@@ -44,11 +44,6 @@ impl RollupJob {
         Self { store, job: Job::default() }
     }
 
-    /// See [`Job::with_second_rows_max`].
-    pub fn with_second_rows_max(self, second_rows_max: u64) -> Self {
-        Self { job: self.job.with_second_rows_max(second_rows_max), ..self }
-    }
-
     /// See [`job::closed_until`].
     pub fn closed_until(now_seconds: u32) -> (u32, u32) {
         job::closed_until(now_seconds)

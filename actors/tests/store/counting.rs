@@ -22,7 +22,7 @@ use proptest::{
     test_runner::TestRunner,
 };
 
-use crate::kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large};
+use crate::kit::{self, NEW_YEAR, query_result, roll_up};
 
 /// The start of an hour, well before the time of the queries.
 const START: u32 = NEW_YEAR - 7_200;
@@ -263,7 +263,7 @@ async fn count_in_every_table(cases: Vec<(&str, Vec<Observation>, u32)>) {
     let servers: Vec<_> = (1..).zip(&cases).map(|(port, (_, rows, _))| (port, rows.clone())).collect();
     insert(&store, &servers).await;
     // Only per-second rows separate the gaps of rolling restarts.
-    roll_up_large(&store, NEW_YEAR).await;
+    roll_up(&store, NEW_YEAR).await;
     let requests = ["application_map.1s", "application_map.1m", "requests"].map(|it| (it, "Sum(request)"));
     let flows = ["network_map.1s", "network_map.1m"].map(|it| (it, "Sum(l4_byte) / 1000"));
     let mut wrong = vec![];
@@ -335,7 +335,7 @@ async fn no_request_counts_twice_whatever_the_delays_and_gaps() {
     let links: Vec<_> =
         (1..=100).map(|port| (port, random_link().new_tree(&mut runner).unwrap().current())).collect();
     insert(&store, &links.iter().map(|(port, (rows, _))| (*port, rows.clone())).collect::<Vec<_>>()).await;
-    roll_up_large(&store, NEW_YEAR).await;
+    roll_up(&store, NEW_YEAR).await;
     let mut wrong = vec![];
     for table in ["application_map.1s", "application_map.1m", "requests"] {
         for rest in [format!("time < {}", START + 600), "pid_0 >= 0".to_owned()] {

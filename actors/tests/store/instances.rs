@@ -68,7 +68,7 @@ async fn a_statement_does_not_read_the_requests_of_other_instances() {
             store.rows(&sql).await.unwrap();
         }
     }
-    kit::roll_up_large(&store, OPEN).await;
+    kit::roll_up(&store, OPEN).await;
     let of_client = REQUESTS / 50 + 1;
     for (figure, table, filter, expected) in [
         ("count()", "requests", "ip_0 = '10.0.0.200'", 1),

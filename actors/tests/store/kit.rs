@@ -94,17 +94,8 @@ pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64
 
 /// Computes all minutes before `until`, decides on those that follow, and returns the last round.
 pub(crate) async fn roll_up(store: &Store, until: u32) -> RollupRound {
-    finish(store, || RollupJob::new(store.clone()), until).await
-}
-
-/// Like [`roll_up`], as on a fleet so large that the job prefers per-minute rows.
-pub(crate) async fn roll_up_large(store: &Store, until: u32) -> RollupRound {
-    finish(store, || RollupJob::new(store.clone()).with_second_rows_max(0), until).await
-}
-
-async fn finish(store: &Store, job: impl Fn() -> RollupJob, until: u32) -> RollupRound {
     loop {
-        let round = job().run(until).await.unwrap();
+        let round = RollupJob::new(store.clone()).run(until).await.unwrap();
         if !round.has_backlog {
             store.decide_open_minutes(until).await.unwrap();
             return round;

@@ -16,7 +16,7 @@ use metaflow_testkit::until;
 
 use crate::{
     decoding::rows,
-    kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large},
+    kit::{self, NEW_YEAR, query_result, roll_up},
 };
 
 /// Three hours of traffic end ten minutes before the queries.
@@ -232,27 +232,32 @@ async fn a_minute_stays_open_until_its_rows_have_arrived_but_is_not_opened_again
 }
 
 #[tokio::test]
-async fn a_large_fleet_compares_its_sides_by_the_per_minute_rows() {
+async fn the_per_minute_rows_save_a_pass_over_the_per_second_rows() {
     const ROWS: u64 = 60_000;
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    // Of 500 servers, the first has no agent.
-    for (interval, seconds, requests) in [("1s", 60, 1), ("1m", 1, 60)] {
-        let sql = format!(
-            "INSERT INTO flow_metrics.`application_map.{interval}` (time, server_key, client_key, request, \
-             observation_point) SELECT {START} + intDiv(number, 500), intHash64(number % 500), 5, \
-             {requests}, if(number % 500 = 0, 3, arrayJoin([3, 4])) FROM numbers({})",
-            500 * seconds
-        );
-        cell(&store, &sql).await;
-    }
-    let before = kit::rows_read(&store).await;
-    RollupJob::new(store.clone()).with_second_rows_max(0).run(START + 60).await.unwrap();
-    // Both passes over the per-second rows only count them.
-    assert_eq!((kit::rows_read(&store).await - before) / ROWS, 2);
-    let raw = "SELECT Sum(request) FROM application.1s WHERE server_key > 0";
-    assert_eq!(query_result(&store, raw).await, [["30060"]]);
-    engine.stop().await;
+    let passes = async |tables: &[(&str, u32, u32)]| {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, store) = kit::engine(dir.path()).await;
+        // Of 500 servers, the first has no agent.
+        for (interval, seconds, requests) in tables {
+            let sql = format!(
+                "INSERT INTO flow_metrics.`application_map.{interval}` (time, server_key, client_key, \
+                 request, observation_point) SELECT {START} + intDiv(number, 500), intHash64(number % 500), \
+                 5, {requests}, if(number % 500 = 0, 3, arrayJoin([3, 4])) FROM numbers({})",
+                500 * seconds
+            );
+            cell(&store, &sql).await;
+        }
+        let before = kit::rows_read(&store).await;
+        RollupJob::new(store.clone()).run(START + 60).await.unwrap();
+        let read = kit::rows_read(&store).await - before;
+        let raw = "SELECT Sum(request) FROM application.1s WHERE server_key > 0";
+        assert_eq!(query_result(&store, raw).await, [["30060"]]);
+        engine.stop().await;
+        (read + ROWS / 2) / ROWS
+    };
+    let tables = [("1s", 60, 1), ("1m", 1, 60)];
+    // Two count the rows, one looks for unnamed peers, and two add them up for services and for edges.
+    assert_eq!([passes(&tables).await, passes(&tables[..1]).await], [5, 6]);
 }
 
 #[tokio::test]
@@ -273,7 +278,7 @@ async fn per_second_rows_count_where_the_per_minute_rows_have_other_links() {
             let table = format!("flow_metrics.`application_map.{interval}`");
             cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES {rows}")).await;
         }
-        roll_up_large(&store, UNTIL).await;
+        roll_up(&store, UNTIL).await;
         let raw = format!("SELECT Sum(request) FROM application.1s WHERE server_key > 0 AND time = {time}");
         assert_eq!(query_result(&store, &raw).await, [["7"]], "{name}");
     }
@@ -292,7 +297,7 @@ async fn a_timeout_that_only_per_second_rows_have_keeps_the_late_response_from_c
             let table = format!("flow_metrics.`application_map.{interval}`");
             cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES (70, 5, 1, {row})")).await;
         }
-        roll_up_large(&store, START + until).await;
+        roll_up(&store, START + until).await;
     }
     let range = format!("time >= {START} AND time < {START} + 480");
     let raw = format!("SELECT Sum(request) FROM application_map.1s WHERE {range} AND pid_0 = 0");

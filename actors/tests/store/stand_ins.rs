@@ -16,7 +16,7 @@ use metaflow_schema::{
 };
 
 use crate::{
-    kit::{self, NEW_YEAR, planned, query_result, roll_up, roll_up_large},
+    kit::{self, NEW_YEAR, planned, query_result, roll_up},
     sql::{one_of_two_shards, run},
 };
 
@@ -236,7 +236,7 @@ async fn the_spans_that_agents_miss_count_in_open_minutes_and_in_those_without_a
     let all = "2 1, 3 1, 4 1, 5 1, 6 1, 7 1, 8 1";
     check("", all).await;
     check("AND auto_service_id_1 > 0", all).await;
-    roll_up_large(&store, START + 120).await;
+    roll_up(&store, START + 120).await;
     check("", all).await;
     check("AND auto_service_id_1 = 7", "7 1").await;
     // The job has fallen behind.
@@ -254,7 +254,7 @@ async fn probes_of_an_idle_service_do_not_make_metrics_join_spans() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     insert(&store, [OBSERVED, SERVED, Row { server: (Process, 4), ..PROBED }].map(|row| (START, row))).await;
-    roll_up_large(&store, START + 60).await;
+    roll_up(&store, START + 60).await;
     let raw = query("application_map", true, [START, START + 60]).replace("WHERE", "WHERE pid_0 = 0 AND");
     let sql = planned(&store, &raw, START + 90).await;
     assert!(!sql.contains("span"), "{sql}");

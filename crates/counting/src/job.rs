@@ -44,9 +44,6 @@ const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(15);
 const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Within these limits, searching for late rows takes one part in this many of the time.
 const SEARCH_PAUSE_FACTOR: u32 = 100;
-/// A minute with more per-second rows is added up from the per-minute rows wherever they give the same sums.
-/// They are up to 12 times fewer, but only date a group's first and last traffic to their part of the minute.
-const SECOND_ROWS_MAX: u64 = 200_000;
 /// An older minute that was computed without a shard is computed again only if that shard has rows in it.
 const PARTIAL_AGE_SECONDS_MAX: u32 = 7 * 86_400;
 /// A generation is a time in milliseconds, followed by this many random bits that tell nodes apart.
@@ -61,7 +58,6 @@ type Inputs = [u64; INPUT_TABLES.len()];
 #[derive(Debug)]
 pub struct Job {
     next_sweep: Instant,
-    second_rows_max: u64,
 }
 
 /// What one round did.
@@ -87,16 +83,11 @@ pub fn closed_until(now_seconds: u32) -> (u32, u32) {
 
 impl Default for Job {
     fn default() -> Self {
-        Self { next_sweep: Instant::now(), second_rows_max: SECOND_ROWS_MAX }
+        Self { next_sweep: Instant::now() }
     }
 }
 
 impl Job {
-    /// Replaces the number of per-second rows in a minute beyond which per-minute rows are preferred.
-    pub fn with_second_rows_max(self, second_rows_max: u64) -> Self {
-        Self { second_rows_max, ..self }
-    }
-
     /// Computes the minutes before `until` that have new rows in this region, and the hours that they are in.
     /// Those from `arrived` on stay open, because nodes have yet to store some of their rows.
     pub async fn run(&mut self, store: &impl Store, until: u32, arrived: u32) -> Result<Round> {
@@ -118,7 +109,7 @@ impl Job {
         let mut allowance = Allowance::new(Instant::now() + ROUND_DURATION_MAX);
         while let Some(batch) = allowance.next_batch(&mut due, Instant::now()) {
             let revised = due.revised_by(&batch, until);
-            round.minutes += minutes::compute(store, self.second_rows_max, revised, until).await?;
+            round.minutes += minutes::compute(store, revised, until).await?;
             schedule::settle(store, &due, &batch).await?;
             store.outdate_view();
         }

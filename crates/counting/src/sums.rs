@@ -9,7 +9,6 @@ use metaflow_schema::{
     enums::{Kind, ObservationPoint},
     metrics::COMPUTED,
     rollup::{self, Level, Period, Rollup},
-    tables::rollup::DEPARTURES,
 };
 
 use crate::{
@@ -27,23 +26,12 @@ pub(crate) struct Sources<'a> {
     pub(crate) table: &'static Table,
     /// Whole minutes.
     pub(crate) range: Range<u32>,
-    pub(crate) servers: Servers,
-
     /// Makes a subquery read all regions. Each region adds up only its own rows.
     pub(crate) across_shards: &'a (dyn Fn(&str) -> String + Sync),
     pub(crate) is_distributed: bool,
     pub(crate) findings: &'a Findings,
     /// Before this Unix second, single spans may be missing, and their metric rows count instead.
     pub(crate) spans_from: i64,
-}
-
-/// The servers whose rows are added up. Both raw tables give the same sums for a server's minute if they have
-/// the same traffic and the same departures.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Servers {
-    All,
-    WithSameDepartures,
-    WithOtherDepartures,
 }
 
 /// One side's levels of a rollup.
@@ -232,28 +220,8 @@ impl Branch<'_> {
             generations: Generations::Only(self.generation),
         };
         let condition = across_shards(&counts.condition("1", None));
-        let filter = format!("{} AND {}{condition}", within(&counts.range), across_shards(&self.servers()));
+        let filter = format!("{} AND {condition}", within(&counts.range));
         counts.rows(table, (values, [&filter, "1"]), across_shards)
-    }
-
-    /// The condition for [`Sources::servers`] followed by `AND`, if one is needed.
-    fn servers(&self) -> String {
-        let operator = match self.sources.servers {
-            Servers::All => return String::new(),
-            Servers::WithSameDepartures => "NOT IN",
-            Servers::WithOtherDepartures => "IN",
-        };
-        format!(
-            "({}, toStartOfMinute(time)) {operator} (SELECT server, time FROM {} \
-             WHERE source IN ({}, {}) AND {} AND generation = {} AND winner != preferred GROUP BY server, \
-             client, preferred, winner, time, first_second, last_second HAVING count() = 1) AND ",
-            Links(self.sources.table).server(""),
-            table_name(&DEPARTURES),
-            self.rollup.raw_seconds.number,
-            self.rollup.raw_minutes.number,
-            within(&self.sources.range),
-            self.generation,
-        )
     }
 
     fn is_key(&self, column: &Column) -> bool {

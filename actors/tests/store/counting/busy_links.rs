@@ -13,7 +13,7 @@ use metaflow_schema::{
 };
 
 use super::{Observation, START, delayed, insert, observed, steady};
-use crate::kit::{self, planned, query_result, roll_up_large};
+use crate::kit::{self, planned, query_result, roll_up};
 
 /// The requests of each second that the client stamps in the next one.
 const IN_FLIGHT: u32 = 3;
@@ -54,7 +54,7 @@ async fn a_few_requests_that_the_server_has_under_another_client_count_once() {
         Vec::from_iter(busy(Server).into_iter().map(merge).chain(busy(Client)))
     };
     insert(&store, &[(1, link(ANY_CLIENT_KEY, false)), (2, link(ANY_CLIENT_KEY, true))]).await;
-    roll_up_large(&store, START + 300).await;
+    roll_up(&store, START + 300).await;
     let sent = (RATE * 300 - IN_FLIGHT).to_string();
     for table in ["application_map.1s", "application_map.1m", "requests"] {
         let query = format!(
@@ -82,7 +82,7 @@ async fn one_link_does_not_decide_the_open_minutes_of_a_sampled_server() {
     let browser = from(6, steady(Server, 0..SECONDS));
     let rare = from(6, vec![observed(Server, 290, 1)]);
     insert(&store, &[(1, [link.clone(), slow, browser].concat()), (2, [link, rare].concat())]).await;
-    roll_up_large(&store, START + 300).await;
+    roll_up(&store, START + 300).await;
     let range = format!("time >= {} AND time < {}", START + 300, START + 320);
     // The service keeps its browser, and the busy client does not become one without a process.
     for (filter, expected) in [("server_port = 1", 20 * (RATE + 20)), ("server_port = 2 AND pid_0 = 0", 0)] {
@@ -129,9 +129,9 @@ async fn rolling_restarts_lose_at_most_the_requests_in_flight() {
         let has_arrived = |it: &&Observation| (it.second + 50) / 60 == minute;
         let rows = |(port, all): &(u64, Vec<_>)| (*port, all.iter().filter(has_arrived).copied().collect());
         insert(&store, &links.iter().map(rows).collect::<Vec<_>>()).await;
-        roll_up_large(&store, START + minute * 60).await;
+        roll_up(&store, START + minute * 60).await;
     }
-    roll_up_large(&store, START + SECONDS + 60).await;
+    roll_up(&store, START + SECONDS + 60).await;
     let (sent, mut wrong) = (RATE * SECONDS, vec![]);
     for (table, conditions) in [
         ("application_map.1m", ["1 = 1", "auto_service_id_0 = 0"]),

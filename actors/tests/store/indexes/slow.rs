@@ -37,7 +37,7 @@ async fn a_list_of_rare_failures_does_not_read_the_requests_between_them() {
             execute(&store, &[&insert]).await;
         }
     }
-    kit::roll_up_large(&store, NEW_YEAR).await;
+    kit::roll_up(&store, NEW_YEAR).await;
     for (filter, other) in [("", client), ("AND host_id_0 = 1", server)] {
         let query = format!(
             "SELECT auto_service_type_0, other_duration FROM requests WHERE time >= {START} AND \

@@ -3,10 +3,7 @@
 //! New rows can change the sides of the minutes around them, so those are compared again, too, and are
 //! rewritten if their departures differ.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    ops::Range,
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use anyhow::Result;
 use metaflow_schema::{
@@ -37,7 +34,7 @@ use crate::{
     rules::{findings::Findings, stand_ins::StandIns},
     sql::{start_of_minute, table_name, within},
     store::{Reach, Row, Store, row, rows},
-    sums::{Servers, Sources, add_up_minutes, unreachable},
+    sums::{Sources, add_up_minutes, unreachable},
 };
 
 const _: () = assert!(
@@ -59,15 +56,6 @@ struct Minute {
     findings: Findings,
 }
 
-/// The raw rows that a minute is added up from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
-    Seconds,
-    Minutes,
-    /// Per-second rows for the servers with a gap that only they can fill, and per-minute rows for the rest.
-    Mixed,
-}
-
 /// The rows of one of [`INPUT_TABLES`] in a minute.
 #[derive(Row, Deserialize)]
 struct Stored {
@@ -78,12 +66,7 @@ struct Stored {
 }
 
 /// Returns the number of minutes that were published. Those from `until` on are still open.
-pub(super) async fn compute(
-    store: &impl Store,
-    second_rows_max: u64,
-    revised: Range<u32>,
-    until: u32,
-) -> Result<usize> {
+pub(super) async fn compute(store: &impl Store, revised: Range<u32>, until: u32) -> Result<usize> {
     // Taken before anything is read, so that a higher generation has seen at least as much.
     let (generation, _) = progress::next_generation(store).await?;
     let mut minutes = stored_minutes(store, &revised, &compared(&revised, until)).await?;
@@ -114,7 +97,7 @@ pub(super) async fn compute(
     let lines = String::from_iter(lines);
     store.insert(&DEPARTURES, &lines).await?;
     for rollup in &ROLLUPS {
-        for (source, range) in sources(rollup, &minutes, second_rows_max) {
+        for (source, range) in sources(rollup, &minutes) {
             let found = add_up(store, rollup, source, &range, generation).await?;
             minutes.range_mut(range).for_each(|(_, minute)| minute.findings.merge(&found));
         }
@@ -165,42 +148,31 @@ async fn compare(comparer: &Comparer<'_, impl Store>, minutes: &BTreeMap<u32, Mi
     Ok(departures)
 }
 
-/// Returns what it has found in the rows.
+/// Adds up one of a rollup's raw tables, and returns what it has found in the rows.
 async fn add_up(
     store: &impl Store,
     rollup: &Rollup,
-    source: Source,
+    table: &'static Table,
     range: &Range<u32>,
     generation: u64,
 ) -> Result<Findings> {
-    let Rollup { raw_seconds, raw_minutes, .. } = *rollup;
-    let first = if source == Source::Seconds { raw_seconds } else { raw_minutes };
-    let found = findings::find(store, first, range).await?;
+    let findings = findings::find(store, table, range).await?;
     let mut spans_from = 0;
-    if found.need_join() {
-        spans_from = row::<i64>(store, Reach::Shards, &StandIns::dropped_until(first)).await?;
+    if findings.need_join() {
+        spans_from = row::<i64>(store, Reach::Shards, &StandIns::dropped_until(table)).await?;
     }
-    // Spans have no departures.
-    let without_spans = Findings { nameable_links: found.nameable_links, ..Findings::default() };
-    let parts = match source {
-        Source::Seconds | Source::Minutes => vec![(first, Servers::All, &found)],
-        // Rows that are computed from single requests cannot be divided between two statements.
-        Source::Mixed if found.names_clients => vec![(raw_seconds, Servers::All, &found)],
-        Source::Mixed => vec![
-            (raw_minutes, Servers::WithSameDepartures, &found),
-            (raw_seconds, Servers::WithOtherDepartures, &without_spans),
-        ],
+    let sources = Sources {
+        table,
+        range: range.clone(),
+        across_shards: &store.across_shards(),
+        is_distributed: store.shards().is_distributed(),
+        findings: &findings,
+        spans_from,
     };
-    for (table, servers, findings) in parts {
-        let across_shards = &store.across_shards();
-        let is_distributed = store.shards().is_distributed();
-        let range = range.clone();
-        let sources = Sources { table, range, servers, across_shards, is_distributed, findings, spans_from };
-        let sql =
-            store.across_region()(&add_up_minutes(rollup, &table_name(rollup.minutes), &sources, generation));
-        store.execute(&sql).await?;
-    }
-    Ok(found)
+    let sql = add_up_minutes(rollup, &table_name(rollup.minutes), &sources, generation);
+    let sql = store.across_region()(&sql);
+    store.execute(&sql).await?;
+    Ok(findings)
 }
 
 impl Minute {
@@ -240,38 +212,26 @@ impl Minute {
             && self.volumes[seconds] == self.volumes[minutes]
     }
 
-    /// `None` if there are no rows.
-    fn source(&self, rollup: &Rollup, second_rows_max: u64) -> Option<Source> {
-        let tables = [rollup.raw_seconds, rollup.raw_minutes];
-        let [seconds, minutes] = tables.map(index);
+    /// The raw table to add up, or `None` if there are no rows. Per-minute rows are fewer, but date a group's
+    /// first and last traffic only to their part of the minute, and cannot fill gaps as short.
+    fn source(&self, rollup: &Rollup) -> Option<&'static Table> {
+        let [seconds, minutes] = [rollup.raw_seconds, rollup.raw_minutes].map(index);
         // An agent that was away for long only has per-minute rows.
         if self.inputs[seconds] == 0 || self.volumes[seconds] < self.volumes[minutes] {
-            return findings::has_rows(rollup, &self.inputs).then_some(Source::Minutes);
+            return findings::has_rows(rollup, &self.inputs).then_some(rollup.raw_minutes);
         }
-        // One that was killed has lost its last ones.
-        if !self.is_complete(rollup) || self.inputs[seconds] <= second_rows_max {
-            return Some(Source::Seconds);
-        }
-        let [of_seconds, of_minutes] = tables.map(|table| {
-            let own = self.departures.iter().filter(|(number, _)| *number == table.number);
-            own.map(|(_, it)| it).filter(|it| it.winner != it.preferred).collect::<HashSet<_>>()
-        });
-        Some(if of_seconds == of_minutes { Source::Minutes } else { Source::Mixed })
+        Some(rollup.raw_seconds)
     }
 }
 
 /// Joins the minutes into ranges with one source. A range may include other minutes, whose rows of this
 /// generation are never published.
-fn sources(
-    rollup: &Rollup,
-    minutes: &BTreeMap<u32, Minute>,
-    second_rows_max: u64,
-) -> Vec<(Source, Range<u32>)> {
-    let mut ranges = Vec::<(Source, Range<u32>)>::new();
+fn sources(rollup: &Rollup, minutes: &BTreeMap<u32, Minute>) -> Vec<(&'static Table, Range<u32>)> {
+    let mut ranges = Vec::<(&'static Table, Range<u32>)>::new();
     for (&start, minute) in minutes {
-        let Some(source) = minute.source(rollup, second_rows_max) else { continue };
+        let Some(source) = minute.source(rollup) else { continue };
         match ranges.last_mut() {
-            Some((known, range)) if *known == source => range.end = start + MINUTE,
+            Some((known, range)) if known.number == source.number => range.end = start + MINUTE,
             _ => ranges.push((source, start..start + MINUTE)),
         }
     }
