@@ -1,17 +1,18 @@
 //! Runs the rollup job of [`metaflow_counting`] on this store, and keeps what a process knows of its results.
 //!
-//! `session` is the job's handle on the store. `open` has it decide on the open minutes, and `view` has it
-//! read the view. `turns` leaves a backlog to one node, and `late` tells queries of rows that the job has yet
-//! to see. `summaries` is a job of its own, for samples.
+//! `session` is the job's handle on the store, and `merges` spreads its statements over the shards. `open`
+//! has it decide on the open minutes, and `view` has it read the view. `turns` leaves a backlog to one node,
+//! and `late` tells queries of rows that the job has yet to see. `summaries` is a job of its own, for samples.
 
 mod late;
+mod merges;
 pub(super) mod open;
 mod session;
 mod summaries;
 mod turns;
 pub(super) mod view;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use metaflow_counting::job::{self, Job, Round};
 use metaflow_schema::{Rows, rollup::INPUT_TABLES};
@@ -28,6 +29,8 @@ pub use view::follow_view;
 #[derive(Debug, Default)]
 pub(super) struct State {
     late: late::LateMinutes,
+    /// The number of statements for which `merges` has chosen a server.
+    merges: AtomicUsize,
     open: open::OpenMinutes,
     view: view::SharedView,
 }

@@ -16,6 +16,13 @@ impl<T: clickhouse::RowOwned + clickhouse::RowRead + Send + Unpin> Decode for T 
 /// Makes a statement or a subquery read the tables of several shards.
 pub type Rewrite = Box<dyn Fn(&str) -> String + Send + Sync>;
 
+/// Builds a query that merges the rows of all shards by link, and returns few of those links.
+pub type LinkQuery<'a> = &'a (dyn Fn(&Regions) -> String + Sync);
+
+/// For each region, what makes a subquery run there, on that region's rows. Empty if there is only one.
+#[derive(Default)]
+pub struct Regions(pub Vec<Rewrite>);
+
 /// The rows that a query reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
@@ -62,6 +69,9 @@ pub trait Store: Sized + Send + Sync {
         visit: &'a mut (dyn FnMut(T) + Send),
     ) -> BoxFuture<'a, Result<()>>;
 
+    /// Runs such a query. The store chooses the server that merges the links.
+    fn read_links<'a, T: Decode>(&'a self, query: LinkQuery<'a>) -> BoxFuture<'a, Result<Vec<T>>>;
+
     /// Runs a statement that changes the server's rows.
     fn execute<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<()>>;
 
@@ -93,6 +103,15 @@ pub trait Store: Sized + Send + Sync {
 impl Shards {
     pub fn is_distributed(&self) -> bool {
         self.total > 1
+    }
+}
+
+impl Regions {
+    /// A query for the rows that each region finds by itself, or `None` if there is only one. With it, a
+    /// [`LinkQuery`] leaves out the links that need no other region, which keeps them off the WAN.
+    pub(crate) fn each(&self, query: &str) -> Option<String> {
+        let parts = Vec::from_iter(self.0.iter().map(|in_region| in_region(query)));
+        (!parts.is_empty()).then(|| parts.join(" UNION ALL "))
     }
 }
 

@@ -124,13 +124,24 @@ impl Files {
     }
 
     /// Starts a store server that listens on a port, and that the others reach through `link_port`.
-    async fn store(&self, number: usize, [port, link_port]: [u16; 2], query_password: &str) -> Store {
+    async fn store(&self, number: usize, ports: [u16; 2], query_password: &str) -> Store {
+        self.store_with(number, ports, query_password, "").await
+    }
+
+    /// `options` are further arguments, each followed by a space.
+    async fn store_with(
+        &self,
+        number: usize,
+        [port, link_port]: [u16; 2],
+        query_password: &str,
+        options: &str,
+    ) -> Store {
         let base = self.0.path().display();
         let [password, query_password] = [("password", PASSWORD), ("query-password", query_password)]
             .map(|(name, text)| self.write(&format!("{number}.{name}"), text).display().to_string());
         let arguments = format!(
-            "--listen 127.0.0.1:{port} --url https://127.0.0.1:{link_port} --certificate {base}/store.crt \
-             --key {base}/store.key --ca {base}/ca.crt --password-file {password} \
+            "{options}--listen 127.0.0.1:{port} --url https://127.0.0.1:{link_port} --certificate \
+             {base}/store.crt --key {base}/store.key --ca {base}/ca.crt --password-file {password} \
              --query-password-file {query_password} --backups {}",
             self.directory("backups").display()
         );
@@ -166,24 +177,24 @@ impl Files {
         self.nodes_with(settings, 100).await
     }
 
-    async fn nodes_with(&self, settings: [(&str, &str); 2], phi_threshold: u8) -> [Node; 2] {
-        let (ports, secret) = ([free_port(), free_port()], self.0.path().join("secret"));
+    async fn nodes_with<const N: usize>(&self, settings: [(&str, &str); N], phi_threshold: u8) -> [Node; N] {
+        let (ports, secret) = (settings.map(|_| free_port()), self.0.path().join("secret"));
         let start = async |own: usize| {
             let (region, store) = settings[own];
             let cluster = format!(
                 "{store}[cluster]\nregion = {region:?}\nlisten = \"127.0.0.1:{}\"\nseeds = \
                  [\"127.0.0.1:{}\"]\nphi_threshold = {phi_threshold}.0\nsecret_file = {secret:?}\n",
                 ports[own],
-                ports[1 - own]
+                ports[(own + 1) % N]
             );
             let node_id = own as u16 + 1;
             Node::start_member(&self.directory(&format!("n{node_id}")), node_id, &cluster).await
         };
-        let nodes: [Node; 2] = tokio::join!(start(0), start(1)).into();
+        let nodes = futures::future::join_all((0..N).map(start)).await;
         for node in &nodes {
-            node.process.wait_for_members(2).await.unwrap();
+            node.process.wait_for_members(N).await.unwrap();
         }
-        nodes
+        nodes.try_into().unwrap_or_else(|_| unreachable!("each has started"))
     }
 }
 

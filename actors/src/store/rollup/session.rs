@@ -1,13 +1,19 @@
 //! The rollup job's handle on the store.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture};
-use metaflow_counting::store::{Decode, Deduplicated, Reach, Rewrite, Shards};
+use metaflow_counting::store::{Decode, Deduplicated, LinkQuery, Reach, Regions, Rewrite, Shards};
 use metaflow_schema::Table;
 use tokio::time::timeout;
 
-use super::{open, view};
+use super::{merges, open, view};
 use crate::store::{
     Error, Store, Topology,
     client::{COMPUTED_INSERT_SETTINGS, timed_out},
@@ -30,12 +36,19 @@ pub(super) struct Session {
     /// Runs the statements.
     server: Store,
     missing: MissingShards,
+    /// Whether a statement has failed that other servers were to merge.
+    has_failed_elsewhere: AtomicBool,
 }
 
 impl Session {
     /// Each statement chooses its server.
     pub(super) fn reading(store: &Store) -> Self {
-        Self { store: store.clone(), server: store.clone(), missing: MissingShards::default() }
+        Self {
+            store: store.clone(),
+            server: store.clone(),
+            missing: MissingShards::default(),
+            has_failed_elsewhere: AtomicBool::new(false),
+        }
     }
 
     /// All statements go to one complete server.
@@ -63,6 +76,28 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// The other servers may not reach each other, or may lack a column during an upgrade. The rest of the
+    /// run is then merged on this one, whose statements can leave out a shard.
+    async fn merge_links<T: Decode>(&self, query: LinkQuery<'_>) -> Result<Vec<T>, Error> {
+        let topology = self.store.topology();
+        let route = topology.route(&topology.shards(), self.server.pinned.as_ref());
+        let turn = self.store.shared.rollups.merges.fetch_add(1, Ordering::Relaxed);
+        let mut rows = vec![];
+        if !self.has_failed_elsewhere.load(Ordering::Relaxed)
+            && let Some(sql) = merges::divide(&topology, &route, turn, query)
+        {
+            let Err(error) = self.visit_shards(&sql, &mut |row| rows.push(row)).await else {
+                self.missing.extend(route.missing);
+                return Ok(rows);
+            };
+            tracing::warn!(%error, "failed to divide the rollup job among shards, merging on one server");
+            self.has_failed_elsewhere.store(true, Ordering::Relaxed);
+            rows.clear();
+        }
+        self.visit_shards(&query(&Regions::default()), &mut |row| rows.push(row)).await?;
+        Ok(rows)
     }
 }
 
@@ -104,6 +139,13 @@ impl metaflow_counting::store::Store for Session {
                 }
             }
             Ok(())
+        })
+    }
+
+    fn read_links<'a, T: Decode>(&'a self, query: LinkQuery<'a>) -> BoxFuture<'a, anyhow::Result<Vec<T>>> {
+        Box::pin(async move {
+            let rows = timeout(STATEMENT_TIMEOUT, self.merge_links(query)).await;
+            Ok(rows.map_err(|_| timed_out(STATEMENT_TIMEOUT))??)
         })
     }
 

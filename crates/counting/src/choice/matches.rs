@@ -34,7 +34,7 @@ use super::{
 use crate::{
     rules::{Links, Side, TLS_OFFSET, link_key, side},
     sql::{each_of, table_name, within},
-    store::Row,
+    store::{Regions, Row},
 };
 
 /// Enough samples of a link to find the backends of a load balancer.
@@ -151,9 +151,12 @@ impl Source {
         )
     }
 
-    /// A statement for the `server_key`s whose requests may have a match in whole minutes.
-    pub(crate) fn select_servers(&self, range: &Range<u32>) -> String {
-        format!("SELECT DISTINCT key FROM ({}) ORDER BY key", self.irregular_links(range, None))
+    /// A statement for the `server_key`s whose requests may have a match in whole minutes. A link that has
+    /// both its observers in one region is not compared with other regions.
+    pub(crate) fn select_servers(&self, range: &Range<u32>, regions: &Regions) -> String {
+        let found = regions.each(&self.irregular_links(range, None));
+        let is_wanted = found.map(|found| format!("{} IN (SELECT link FROM ({found}))", link()));
+        format!("SELECT DISTINCT key FROM ({})", self.irregular_links(range, is_wanted.as_deref()))
     }
 
     /// The condition that a row is among the samples from a range of the `links`, which is a query. The

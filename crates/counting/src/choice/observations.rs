@@ -20,7 +20,7 @@ use super::{matches::Matches, sides::LATE_SECONDS};
 use crate::{
     rules::{Links, REQUEST_HASH, Side, link_key, link_number, side_unless},
     sql::{each_of, minutes, seconds, table_name, within},
-    store::Row,
+    store::{Regions, Row},
 };
 
 /// The longest range of [`differences`], which has a bit for each minute.
@@ -146,27 +146,61 @@ pub fn volume(table: &Table) -> &'static str {
     }
 }
 
-/// A statement for the [`Difference`]s in whole minutes and the seconds next to them, ordered by server.
+/// A statement for the [`Difference`]s in whole minutes and the seconds next to them.
+///
+/// Sides that agree in each region also agree in all. So only the links that differ in some region are
+/// compared across regions, with all links of their server where those affect each other.
+pub fn differences(
+    table: &'static Table,
+    range: &Range<u32>,
+    restarted: &BTreeSet<u64>,
+    regions: &Regions,
+) -> String {
+    let differing = |columns: &str, condition: &str| {
+        format!(
+            "SELECT {columns} FROM ({}) ARRAY JOIN links AS link WHERE compares_all OR link.4",
+            differing_servers(table, range, restarted, condition),
+        )
+    };
+    let key = format!("if(compares_all OR is_merged, server, {}) AS wanted", link_key("server", "link.1"));
+    let is_wanted = regions.each(&differing(&key, "")).map(|found| {
+        let (server, keys) = (Links(table).server(""), format!("SELECT wanted FROM ({found})"));
+        format!(" AND ({} IN ({keys}) OR {server} IN ({keys}))", link_key(&server, "client_key"))
+    });
+    differing(
+        "server, link.1 AS client, nullIf(toUInt8(common_side), 0) AS only_side, link.2 AS minutes, \
+         link.3 AS server_key",
+        &is_wanted.unwrap_or_default(),
+    )
+}
+
+/// A query for each `server` with a difference, and its `links`. `condition` is empty or starts with `AND`.
+///
 /// The links of the agents that have `restarted` must agree exactly, because two gaps can cancel out. So must
 /// all links of a server whose rows may merge clients, because one may have the requests that another lacks.
 ///
-/// The innermost queries aggregate the table directly, so that each shard and region reduces its own rows.
-/// They compute as little as they can, and their keys fit into 16 bytes, which halves the cost of grouping.
-pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSet<u64>) -> String {
+/// The innermost queries aggregate the table directly, so that each shard reduces its own rows. They compute
+/// as little as they can, and their keys fit into 16 bytes, which halves the cost of grouping.
+fn differing_servers(
+    table: &'static Table,
+    range: &Range<u32>,
+    restarted: &BTreeSet<u64>,
+    condition: &str,
+) -> String {
     let Measures { amount, checksum, failures, .. } = Measures::of(table);
     let (links, (rows, is_early)) = (Links(table), rows(table, range));
     // Earlier rows wrap around, and are shifted out.
     let minute = format!("intDiv(toUInt32(toUInt32(time) - {}), 60)", range.start);
     let has_restarted = match restarted.is_empty() || !links.has_requests() {
         true => "0".to_owned(),
-        false => format!("max(agent_id IN (SELECT {}))", each_of(restarted)),
+        false => format!("max(agent_id IN (SELECT {}))", each_of(restarted.clone())),
     };
     // Most rows in the range are earlier ones. With `WHERE`, ClickHouse would read all their columns.
     let by_point = format!(
         "SELECT {} AS server, client_key AS client, observation_point, {} AS is_indirect, {is_early} AS \
          is_early, sum({amount}) AS total, sum({checksum}) AS hash, sum({failures}) AS failed, \
          groupBitOr(bitShiftLeft(toUInt64(1), {minute})) AS active, any(server_key) AS point_key, \
-         {has_restarted} AS restarted FROM {} PREWHERE {rows} \
+         {has_restarted} AS restarted FROM {} PREWHERE {rows}{condition} \
          GROUP BY server, client, observation_point, is_indirect, is_early",
         links.server(""),
         links.is_indirect(),
@@ -193,19 +227,15 @@ pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSe
         side_unless("is_indirect"),
     );
     // A hop inside a pod is compared with all links of its server. A forwarded link always differs.
-    let by_server = format!(
+    format!(
         "SELECT server, groupArray((client, minutes, key, differs)) AS links, \
-         max(has_indirect) AS compares_all, groupUniqArrayIf(only_side, differs) AS sides, \
+         max(has_indirect) AS compares_all, max(client = {ANY_CLIENT_KEY}) AS is_merged, \
+         groupUniqArrayIf(only_side, differs) AS sides, \
          if(length(sides) = 1 AND NOT compares_all, sides[1], 0) AS common_side FROM ({by_link} \
          UNION ALL SELECT DISTINCT {}, relay_client_key, 0, 1, 0, 0, relay_server_key FROM {} \
          WHERE {rows} AND relay_server_key != 0) GROUP BY server HAVING compares_all OR max(differs)",
         links.server("relay_"),
         table_name(table),
-    );
-    format!(
-        "SELECT server, link.1 AS client, nullIf(toUInt8(common_side), 0) AS only_side, link.2 AS minutes, \
-         link.3 AS server_key FROM ({by_server}) \
-         ARRAY JOIN links AS link WHERE compares_all OR link.4 ORDER BY server"
     )
 }
 

@@ -15,7 +15,7 @@ use crate::{
     choice,
     rules::{Generations, Links, findings::Findings, open::select_links},
     sql::seconds,
-    store::{Reach, Store, rows},
+    store::{Regions, Store},
     view::Progress,
 };
 
@@ -81,6 +81,7 @@ async fn choose_sides(
     range: &Range<u32>,
 ) -> Result<[Vec<u64>; 2]> {
     let generations = Generations::Published { is_distributed: store.shards().is_distributed() };
-    let links = rows(store, Reach::Shards, &select_links(Links(table), &seconds(range), generations)).await?;
+    let query = |regions: &Regions| select_links(Links(table), &seconds(range), generations, regions);
+    let links = store.read_links(&query).await?;
     Ok(spawn_blocking(|| choice::open::choose(links)).await?)
 }

@@ -4,16 +4,29 @@
 //! counts nothing twice. It is the side with which the last closed minute ended, or else the only one that
 //! has rows. The job lists the links and makes that choice, and statements follow it.
 
-use metaflow_schema::tables::rollup::OPEN_MINUTES;
+use metaflow_schema::tables::{rollup::OPEN_MINUTES, sides::ANY_CLIENT_KEY};
 
 use super::{Generations, Links, Side, link_key, recorded};
-use crate::sql::{Seconds, minutes, table_name, within};
+use crate::{
+    sql::{Seconds, minutes, table_name, within},
+    store::Regions,
+};
 
 /// How far before the open minutes a row of the preferred side keeps the others from counting.
 const LOOKAROUND_SECONDS: i64 = 60;
+/// The fields of a [`crate::choice::open::Link`].
+const COLUMNS: &str = "server, client, purposes, sides, relayed, continued";
 
 /// A statement for the [`crate::choice::open::Link`]s of the minutes in a range, which follows a closed one.
-pub(crate) fn select_links(links: Links, range: &Seconds, generations: Generations) -> String {
+///
+/// It leaves out the servers with only [usual](is_usual) links, which need no keys. Regions find the other
+/// servers from the links that are not usual by their own rows.
+pub(crate) fn select_links(
+    links: Links,
+    range: &Seconds,
+    generations: Generations,
+    regions: &Regions,
+) -> String {
     let around = within(&minutes(&(range.start - LOOKAROUND_SECONDS..range.end)));
     let sides = |prefix: &str, side: &str, filter: &str| {
         format!(
@@ -27,14 +40,34 @@ pub(crate) fn select_links(links: Links, range: &Seconds, generations: Generatio
             links.is_observation(),
         )
     };
-    format!(
-        "SELECT server, client, purposes, sides, relayed, continued FROM ({} UNION ALL {} UNION ALL SELECT \
-         server, client, preferred, 0 AS no_sides, 0 AS not_relayed, winner {} AND last_second = 59)",
-        sides("", &links.side(), "1"),
-        // A host that forwards a connection acts as the client of the link that it forwards to.
-        sides("relay_", "1", "relay_server_key != 0"),
+    // A host that forwards a connection acts as the client of the link that it forwards to.
+    let relayed = sides("relay_", "1", "relay_server_key != 0");
+    let observed = |filter: &str| format!("{} UNION ALL {relayed}", sides("", &links.side(), filter));
+    let continued = format!(
+        "SELECT server, client, preferred, 0 AS no_sides, 0 AS not_relayed, winner {} AND last_second = 59",
         recorded(links.0.number, generations, &(range.start - 60..range.start)),
+    );
+    let is_row_usual = is_usual("sides", "relayed OR continued != 0");
+    let found = regions.each(&format!("SELECT {COLUMNS} FROM ({}) WHERE NOT {is_row_usual}", observed("1")));
+    let is_wanted = found.map(|found| {
+        format!(
+            "{} IN (SELECT server FROM ({found} UNION ALL {continued}) GROUP BY server, client, purposes \
+             HAVING NOT {})",
+            links.server(""),
+            is_usual("groupBitOr(sides)", "max(relayed OR continued != 0)"),
+        )
+    });
+    format!(
+        "SELECT {COLUMNS} FROM (SELECT {COLUMNS}, min({is_row_usual}) OVER (PARTITION BY server) AS is_usual \
+         FROM ({} UNION ALL {continued})) WHERE NOT is_usual",
+        observed(is_wanted.as_deref().unwrap_or("1")),
     )
+}
+
+/// The condition that a link has one client, rows of both ends, and nothing that `overrides` its preferred
+/// side. If that holds for all links of a server, [`crate::choice::open`] has no exception for any.
+fn is_usual(sides: &str, overrides: &str) -> String {
+    format!("(client != {ANY_CLIENT_KEY} AND bitAnd({sides}, 3) = 3 AND NOT ({overrides}))")
 }
 
 /// The condition that a row's side swaps its part with another: it counts although it is not the preferred

@@ -20,7 +20,10 @@ use metaflow_schema::{
 };
 
 use super::link_key;
-use crate::sql::{Seconds, table_name, within};
+use crate::{
+    sql::{Seconds, table_name, within},
+    store::Regions,
+};
 
 /// The suffixes of the client's and the server's columns.
 pub const SIDES: [&str; 2] = ["_0", "_1"];
@@ -106,7 +109,8 @@ impl Peers {
             let can_be_named = evidence.can_be_named(side);
             aggregates.push(format!("{value} AS a{at}, {can_be_named} AND {is_agreed} AS k{at}"));
         }
-        let links = evidence.links(&period_link("minute", self.is_hourly), &aggregates.join(", "), aliases);
+        let link = period_link("minute", self.is_hourly);
+        let links = evidence.links(&link, "server_key", &aggregates.join(", "), aliases);
         format!("SELECT ({}) FROM ({links})", arrays.join(", "))
     }
 
@@ -159,27 +163,43 @@ pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_distribut
     };
     let named = format!("[{}] AS named", columns.iter().map(value).collect::<Vec<_>>().join(", "));
     let aliases = is_distributed.then(|| format!("({})", host_aliases()));
-    let links = evidence.links(&link("minute"), &named, aliases.as_deref());
+    // A client in another region must not take the other links of its server across the WAN.
+    let unit = link_key("server_key", "client_key");
+    let links = evidence.links(&link("minute"), &unit, &named, aliases.as_deref());
     format!("{links} AND arrayMin(named) != {UNKNOWN_TAG}")
 }
 
 /// A query for the numbers of links in a range whose client and whose server may get a name. Each table's
 /// rows are labeled when they arrive, so a peer may be unresolved in only one of them.
-pub(crate) fn count_nameable(tables: &[&'static Table], range: &Seconds) -> String {
+pub(crate) fn count_nameable(tables: &[&'static Table], range: &Seconds, regions: &Regions) -> String {
     let bits = |[client, server]: [String; 2]| format!("groupBitOr(({client}) + 2 * ({server}))");
-    let unresolved = SIDES.map(is_unresolved);
-    let links_of = |table: &&'static Table| {
+    let (link, has_unresolved) =
+        (link_key("server_key", "client_key"), SIDES.map(is_unresolved).join(" OR "));
+    let rows = |table: &Table, condition: &str| {
         let margin = i64::from(if table.interval == Some(60) { 60 } else { BOUNDARY_SECONDS });
-        // Names come from the metrics.
-        let is_wanted = if table.interval.is_some() { "1".to_owned() } else { unresolved.join(" OR ") };
         format!(
-            "SELECT {} AS link, {} AS unnamed, {} AS own FROM {} WHERE {} AND client_key > {ANY_CLIENT_KEY} \
-             AND ({is_wanted}) GROUP BY link",
-            link_key("server_key", "client_key"),
-            bits(unresolved.clone()),
-            bits(SIDES.map(is_own)),
+            "FROM {} WHERE {} AND client_key > {ANY_CLIENT_KEY} AND ({condition})",
             table_name(table),
             within(&(range.start - margin..range.end + margin)),
+        )
+    };
+    let unresolved = tables
+        .iter()
+        .map(|table| format!("SELECT DISTINCT {link} AS wanted {}", rows(table, &has_unresolved)));
+    let unresolved = Vec::from_iter(unresolved).join(" UNION ALL ");
+    let found = regions.each(&format!("SELECT DISTINCT wanted FROM ({unresolved})"));
+    let is_wanted = found.map(|found| format!("{link} IN (SELECT wanted FROM ({found}))"));
+    let links_of = |table: &&'static Table| {
+        // Names come from the metrics.
+        let condition = match table.interval {
+            Some(_) => is_wanted.as_deref().unwrap_or("1"),
+            None => &has_unresolved,
+        };
+        format!(
+            "SELECT {link} AS link, {} AS unnamed, {} AS own {} GROUP BY link",
+            bits(SIDES.map(is_unresolved)),
+            bits(SIDES.map(is_own)),
+            rows(table, condition),
         )
     };
     format!(
@@ -217,21 +237,22 @@ impl Evidence {
         format!("{} AND client_key > {ANY_CLIENT_KEY}", self.range())
     }
 
-    /// A query for aggregates of each unambiguous `link`. It ends with a `HAVING` clause.
-    fn links(&self, link: &str, aggregates: &str, aliases: Option<&str>) -> String {
+    /// A query for aggregates of each unambiguous `link`. It ends with a `HAVING` clause. [`Self::servers`]
+    /// selects all rows with the same `unit`, which is the key of a server or of a link.
+    fn links(&self, link: &str, unit: &str, aggregates: &str, aliases: Option<&str>) -> String {
         let [one_client, one_server] = SIDES.map(|side| {
             let id = format!("host_id{side}");
             let host = aliases.map_or_else(|| id.clone(), |it| format!("transform({id}, {it}.1, {it}.2)"));
             format!("minIf({host}, {id} != 0) = maxIf({host}, {id} != 0)")
         });
-        let rows = self.rows();
+        let rows = self.rows(unit);
         format!(
             "SELECT {link} AS link, {aggregates} {rows} GROUP BY link HAVING {one_client} AND {one_server}"
         )
     }
 
     /// The clauses that select the rows of the relevant servers, each with its `minute`.
-    fn rows(&self) -> String {
+    fn rows(&self, unit: &str) -> String {
         // Two hosts may stamp one request on different sides of a minute boundary.
         let minutes = ["-", "+"].map(|sign| {
             format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
@@ -240,14 +261,14 @@ impl Evidence {
         let links = self.has_link();
         let (table, mut filter) = (self.source(), links.clone());
         if let Some(servers) = &self.servers {
-            let keys_of = |table: &str| format!("SELECT server_key FROM {table} WHERE {links} AND {servers}");
+            let keys_of = |table: &str| format!("SELECT {unit} FROM {table} WHERE {links} AND {servers}");
             let mut keys = keys_of(&table);
             // A row that passes the filter as an address may fail it under its name.
             if let Some(unnamed) = self.unnamed.as_ref().filter(|_| !self.selects_only_names) {
                 let is_unnamed = is_unresolved(SIDES[1]);
                 keys += &format!(" UNION ALL {} AND {is_unnamed}", keys_of(&table_name(unnamed.table)));
             }
-            filter += &format!(" AND server_key IN ({keys})");
+            filter += &format!(" AND {unit} IN ({keys})");
         }
         let Some(Unnamed { table: other, condition, is_selective }) = &self.unnamed else {
             return format!("FROM {table} {by_minute} WHERE {filter}");
