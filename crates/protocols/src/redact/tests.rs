@@ -238,7 +238,7 @@ fn database_errors_lose_unquoted_words_that_are_values() {
     }
 }
 
-/// The shares that `docs/security.md` gives are printed with `--nocapture`.
+/// The shares that `docs/design/intake.md` gives are printed with `--nocapture`.
 #[test]
 fn few_random_tokens_are_missed() {
     const LOWER: &str = "abcdefghijklmnopqrstuvwxyz";
