@@ -2,7 +2,8 @@
 //!
 //! `session` is the job's handle on the store, and `merges` spreads its statements over the shards. `open`
 //! has it decide on the open minutes, and `view` has it read the view. `turns` leaves a backlog to one node,
-//! and `late` tells queries of rows that the job has yet to see. `summaries` is a job of its own, for samples.
+//! and `late` tells queries of rows that the job has yet to see. `summaries` is a job of its own, for
+//! samples.
 
 mod late;
 mod merges;

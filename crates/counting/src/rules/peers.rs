@@ -110,7 +110,7 @@ impl Peers {
             aggregates.push(format!("{value} AS a{at}, {can_be_named} AND {is_agreed} AS k{at}"));
         }
         let link = period_link("minute", self.is_hourly);
-        let links = evidence.links(&link, "server_key", &aggregates.join(", "), aliases);
+        let links = evidence.links(&link, &aggregates.join(", "), "", aliases);
         format!("SELECT ({}) FROM ({links})", arrays.join(", "))
     }
 
@@ -163,9 +163,13 @@ pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_distribut
     };
     let named = format!("[{}] AS named", columns.iter().map(value).collect::<Vec<_>>().join(", "));
     let aliases = is_distributed.then(|| format!("({})", host_aliases()));
-    // A client in another region must not take the other links of its server across the WAN.
-    let unit = link_key("server_key", "client_key");
-    let links = evidence.links(&link("minute"), &unit, &named, aliases.as_deref());
+    // An index finds whole servers. Their links without a peer to name need not leave their shard.
+    let narrowing = is_distributed.then(|| {
+        let (key, rows) = (link_key("server_key", "client_key"), evidence.has_link());
+        let has_unresolved = SIDES.map(is_unresolved).join(" OR ");
+        format!(" AND {key} IN (SELECT {key} FROM {} WHERE {rows} AND ({has_unresolved}))", evidence.source())
+    });
+    let links = evidence.links(&link("minute"), &named, &narrowing.unwrap_or_default(), aliases.as_deref());
     format!("{links} AND arrayMin(named) != {UNKNOWN_TAG}")
 }
 
@@ -237,38 +241,38 @@ impl Evidence {
         format!("{} AND client_key > {ANY_CLIENT_KEY}", self.range())
     }
 
-    /// A query for aggregates of each unambiguous `link`. It ends with a `HAVING` clause. [`Self::servers`]
-    /// selects all rows with the same `unit`, which is the key of a server or of a link.
-    fn links(&self, link: &str, unit: &str, aggregates: &str, aliases: Option<&str>) -> String {
+    /// A query for aggregates of each unambiguous `link`. It ends with a `HAVING` clause. `narrowing` is a
+    /// condition on the rows that starts with `AND`, or empty.
+    fn links(&self, link: &str, aggregates: &str, narrowing: &str, aliases: Option<&str>) -> String {
         let [one_client, one_server] = SIDES.map(|side| {
             let id = format!("host_id{side}");
             let host = aliases.map_or_else(|| id.clone(), |it| format!("transform({id}, {it}.1, {it}.2)"));
             format!("minIf({host}, {id} != 0) = maxIf({host}, {id} != 0)")
         });
-        let rows = self.rows(unit);
+        let rows = self.rows(narrowing);
         format!(
             "SELECT {link} AS link, {aggregates} {rows} GROUP BY link HAVING {one_client} AND {one_server}"
         )
     }
 
     /// The clauses that select the rows of the relevant servers, each with its `minute`.
-    fn rows(&self, unit: &str) -> String {
+    fn rows(&self, narrowing: &str) -> String {
         // Two hosts may stamp one request on different sides of a minute boundary.
         let minutes = ["-", "+"].map(|sign| {
             format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
         });
         let by_minute = format!("ARRAY JOIN arrayDistinct([{}]) AS minute", minutes.join(", "));
         let links = self.has_link();
-        let (table, mut filter) = (self.source(), links.clone());
+        let (table, mut filter) = (self.source(), format!("{links}{narrowing}"));
         if let Some(servers) = &self.servers {
-            let keys_of = |table: &str| format!("SELECT {unit} FROM {table} WHERE {links} AND {servers}");
+            let keys_of = |table: &str| format!("SELECT server_key FROM {table} WHERE {links} AND {servers}");
             let mut keys = keys_of(&table);
             // A row that passes the filter as an address may fail it under its name.
             if let Some(unnamed) = self.unnamed.as_ref().filter(|_| !self.selects_only_names) {
                 let is_unnamed = is_unresolved(SIDES[1]);
                 keys += &format!(" UNION ALL {} AND {is_unnamed}", keys_of(&table_name(unnamed.table)));
             }
-            filter += &format!(" AND {unit} IN ({keys})");
+            filter += &format!(" AND server_key IN ({keys})");
         }
         let Some(Unnamed { table: other, condition, is_selective }) = &self.unnamed else {
             return format!("FROM {table} {by_minute} WHERE {filter}");
