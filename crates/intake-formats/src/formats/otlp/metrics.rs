@@ -21,6 +21,17 @@ enum Kind {
     Summary,
 }
 
+impl Kind {
+    /// The numbers of these fields in a data point.
+    fn attributes_and_flags(self) -> (u32, u32) {
+        match self {
+            Self::Gauge | Self::Sum | Self::Summary => (7, 8),
+            Self::Histogram => (9, 10),
+            Self::Exponential => (1, 10),
+        }
+    }
+}
+
 /// What the series of one data point share.
 struct Point<'a> {
     message: Field<'a>,
@@ -104,11 +115,7 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels, spellin
     let spelling = spelling.with([&name, &unit]);
     let name = naming::metric(&name, &unit, suffix);
     builder.add_metadata(&name, metric_type, &help.text()?, &unit)?;
-    let (attributes, flags) = match kind {
-        Kind::Gauge | Kind::Sum | Kind::Summary => (7, 8),
-        Kind::Histogram => (9, 10),
-        Kind::Exponential => (1, 10),
-    };
+    let (attributes, flags) = kind.attributes_and_flags();
     points.each(|message| {
         builder.item(1, |builder| {
             if name.is_empty() {
