@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
-use metaflow_actors::querier::trace::{self, Seed, TimeSpan};
+use metaflow_actors::querier::trace::{self as traces, Seed, TimeSpan};
 use metaflow_api::OptStatus;
 use metaflow_otlp::{
     ids,
@@ -101,7 +101,7 @@ fn find(backend: &Blocking, id: &str, parameters: &Parameters) -> Result<Option<
         return Ok(None);
     }
     let trace =
-        backend.call(async |querier| trace::find_by_id(querier, id, range, clock::seconds()).await)?;
+        backend.call(async |querier| traces::find_by_id(querier, id, range, clock::seconds()).await)?;
     Ok((!trace.spans.is_empty()).then(|| (Traces::new(number, &trace), trace.truncated)))
 }
 
@@ -114,7 +114,7 @@ impl metaflow_traceql::Backend for Blocking {
                 Ok(Seed::TraceId(id)) if id == trace_id => Seed::TraceId(id),
                 _ => Seed::parse(row_id)?,
             };
-            trace::find(querier, &seed, TimeSpan { from, to }, clock::seconds()).await
+            traces::find(querier, &seed, TimeSpan { from, to }, clock::seconds()).await
         })?;
         let rows = trace.spans.iter().map(|span| (span.row.id().to_string(), span.parent.map(|(at, _)| at)));
         Ok(Assembled { rows: rows.collect(), is_truncated: trace.truncated })
@@ -134,7 +134,7 @@ async fn by_trace_id(
     Query(Range { start, end }): Query<Range>,
     headers: HeaderMap,
 ) -> Response {
-    let ((seed, trace), caveats) = match trace::find(&services, &id, start, end).await {
+    let ((seed, trace), caveats) = match traces::find(&services, &id, start, end).await {
         Ok(found) => found,
         Err(response) => return response,
     };
