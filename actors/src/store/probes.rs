@@ -113,7 +113,7 @@ pub async fn probe_reader(store: &Store) {
     store.update(|topology| topology.is_reader_rejected = is_rejected);
 }
 
-async fn ping_as_reader(store: &Store) -> Result<(), Error> {
+pub(super) async fn ping_as_reader(store: &Store) -> Result<(), Error> {
     let query = store.query("SELECT 1", &[], INTERNAL_RESPONSE_BYTES_MAX);
     timeout(PING_TIMEOUT, query).await.map_err(|_| Error::Unknown("timed out".to_owned()))?.map(drop)
 }

@@ -55,6 +55,11 @@ pub(crate) fn each_of(numbers: BTreeSet<u64>) -> String {
     format!("arrayJoin(CAST(materialize('[{list}]'), 'Array(UInt64)'))")
 }
 
+/// The condition that a value is one of these numbers.
+pub(crate) fn is_one_of(value: &str, numbers: &[u64]) -> String {
+    format!("{value} IN (SELECT {})", each_of(numbers.iter().copied().collect()))
+}
+
 pub(crate) fn seconds<T: Copy + Into<i64>>(range: &Range<T>) -> Seconds {
     range.start.into()..range.end.into()
 }

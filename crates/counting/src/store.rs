@@ -16,12 +16,16 @@ impl<T: clickhouse::RowOwned + clickhouse::RowRead + Send + Unpin> Decode for T 
 /// Makes a statement or a subquery read the tables of several shards.
 pub type Rewrite = Box<dyn Fn(&str) -> String + Send + Sync>;
 
-/// Builds a query that merges the rows of all shards by link, and returns few of those links.
-pub type LinkQuery<'a> = &'a (dyn Fn(&Regions) -> String + Sync);
+/// Builds a query from the rows that all regions have found, or with `None` for all links.
+pub type Narrowing<'a, K> = Box<dyn Fn(Option<Vec<K>>) -> String + Send + Sync + 'a>;
 
-/// For each region, what makes a subquery run there, on that region's rows. Empty if there is only one.
-#[derive(Default)]
-pub struct Regions(pub Vec<Rewrite>);
+/// A query that merges the rows of all shards by link, and whose result depends on few of those links.
+pub struct LinkQuery<'a, K> {
+    /// If there are several regions, each first finds those links by its own rows, which keeps the others off
+    /// the WAN. If none has any, the result is empty.
+    pub regional: String,
+    pub merged: Narrowing<'a, K>,
+}
 
 /// The rows that a query reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,8 +73,11 @@ pub trait Store: Sized + Send + Sync {
         visit: &'a mut (dyn FnMut(T) + Send),
     ) -> BoxFuture<'a, Result<()>>;
 
-    /// Runs such a query. The store chooses the server that merges the links.
-    fn read_links<'a, T: Decode>(&'a self, query: LinkQuery<'a>) -> BoxFuture<'a, Result<Vec<T>>>;
+    /// Like [`Self::read`] for all shards, but the store chooses the servers that merge their rows.
+    fn read_links<'a, K: Decode, T: Decode>(
+        &'a self,
+        query: LinkQuery<'a, K>,
+    ) -> BoxFuture<'a, Result<Vec<T>>>;
 
     /// Runs a statement that changes the server's rows.
     fn execute<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<()>>;
@@ -103,15 +110,6 @@ pub trait Store: Sized + Send + Sync {
 impl Shards {
     pub fn is_distributed(&self) -> bool {
         self.total > 1
-    }
-}
-
-impl Regions {
-    /// A query for the rows that each region finds by itself, or `None` if there is only one. With it, a
-    /// [`LinkQuery`] leaves out the links that need no other region, which keeps them off the WAN.
-    pub(crate) fn each(&self, query: &str) -> Option<String> {
-        let parts = Vec::from_iter(self.0.iter().map(|in_region| in_region(query)));
-        (!parts.is_empty()).then(|| parts.join(" UNION ALL "))
     }
 }
 

@@ -8,26 +8,35 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture};
-use metaflow_counting::store::{Decode, Deduplicated, LinkQuery, Reach, Regions, Rewrite, Shards};
+use futures::{
+    FutureExt as _, TryFutureExt as _, TryStreamExt as _,
+    future::{BoxFuture, try_join_all},
+};
+use metaflow_counting::store::{Decode, Deduplicated, LinkQuery, Reach, Rewrite, Shards};
 use metaflow_schema::Table;
 use tokio::time::timeout;
 
-use super::{merges, open, view};
+use super::{
+    merges::{self, Merges},
+    open, view,
+};
 use crate::store::{
     Error, Store, Topology,
     client::{COMPUTED_INSERT_SETTINGS, timed_out},
     gaps::Part,
-    mirror,
+    mirror, probes,
     regions::{self, MissingShards, Shard},
     remote::distributed_settings,
     repair::copy,
+    topology::Route,
 };
 
 /// Limit on one statement.
 pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Beyond this much memory, ClickHouse aggregates and sorts on disk.
 const MEMORY_BYTES: u64 = 256 << 20;
+/// Statements list links and services.
+const QUERY_BYTES_MAX: usize = 4 << 20;
 /// After this many, other tasks get a turn.
 const ROWS_PER_YIELD: usize = 1_024;
 
@@ -78,26 +87,50 @@ impl Session {
         Ok(())
     }
 
-    /// The other servers may not reach each other, or may lack a column during an upgrade. The rest of the
-    /// run is then merged on this one, whose statements can leave out a shard.
-    async fn merge_links<T: Decode>(&self, query: LinkQuery<'_>) -> Result<Vec<T>, Error> {
+    /// Other servers may be out of this node's reach or each other's, or lack a column during an upgrade. The
+    /// rest of the run is then merged on the job's server, whose statements can leave out a shard.
+    async fn merge_links<K: Decode, T: Decode>(&self, query: &LinkQuery<'_, K>) -> Result<Vec<T>, Error> {
         let topology = self.store.topology();
         let route = topology.route(&topology.shards(), self.server.pinned.as_ref());
         let turn = self.store.shared.rollups.merges.fetch_add(1, Ordering::Relaxed);
-        let mut rows = vec![];
         if !self.has_failed_elsewhere.load(Ordering::Relaxed)
-            && let Some(sql) = merges::divide(&topology, &route, turn, query)
+            && let Some(merges) = merges::divide(&topology, route, turn)
         {
-            let Err(error) = self.visit_shards(&sql, &mut |row| rows.push(row)).await else {
-                self.missing.extend(route.missing);
-                return Ok(rows);
-            };
-            tracing::warn!(%error, "failed to divide the rollup job among shards, merging on one server");
+            match self.merge_on(&merges, query).await {
+                Ok(rows) => {
+                    self.missing.extend(merges.merged.missing);
+                    return Ok(rows);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to divide the rollup job, merging on one server")
+                }
+            }
             self.has_failed_elsewhere.store(true, Ordering::Relaxed);
-            rows.clear();
         }
-        self.visit_shards(&query(&Regions::default()), &mut |row| rows.push(row)).await?;
+        let mut rows = vec![];
+        self.visit_shards(&(query.merged)(None), &mut |row| rows.push(row)).await?;
         Ok(rows)
+    }
+
+    async fn merge_on<K: Decode, T: Decode>(
+        &self,
+        merges: &Merges,
+        query: &LinkQuery<'_, K>,
+    ) -> Result<Vec<T>, Error> {
+        let mut found = None;
+        if !merges.regional.is_empty() {
+            let mut searches = vec![];
+            for route in &merges.regional {
+                searches.push(rows_by::<K>(&self.store, route, &query.regional));
+            }
+            let rows = Vec::from_iter(try_join_all(searches).await?.into_iter().flatten());
+            if rows.is_empty() {
+                return Ok(vec![]);
+            }
+            found = Some(rows);
+        }
+        let sql = (query.merged)(found);
+        rows_by(&self.store, &merges.merged, &sql).await
     }
 }
 
@@ -142,9 +175,12 @@ impl metaflow_counting::store::Store for Session {
         })
     }
 
-    fn read_links<'a, T: Decode>(&'a self, query: LinkQuery<'a>) -> BoxFuture<'a, anyhow::Result<Vec<T>>> {
+    fn read_links<'a, K: Decode, T: Decode>(
+        &'a self,
+        query: LinkQuery<'a, K>,
+    ) -> BoxFuture<'a, anyhow::Result<Vec<T>>> {
         Box::pin(async move {
-            let rows = timeout(STATEMENT_TIMEOUT, self.merge_links(query)).await;
+            let rows = timeout(STATEMENT_TIMEOUT, self.merge_links(&query)).await;
             Ok(rows.map_err(|_| timed_out(STATEMENT_TIMEOUT))??)
         })
     }
@@ -204,24 +240,45 @@ pub(super) async fn insert_selected(store: &Store, sql: &str) -> Result<(), Erro
     if store.is_distributed() {
         settings.extend(distributed_settings());
     }
-    // ClickHouse would wait minutes for a server of another shard that hangs.
-    let (topology, mut updates) = (store.topology(), store.shared.topology.subscribe());
-    let mut others = topology.route(&topology.shards(), store.pinned.as_ref()).servers;
-    others.retain(|url| !topology.own_urls().contains(url));
-    let has_lost = |now: &Arc<Topology>| others.iter().any(|url| !now.is_reachable(url));
+    let topology = store.topology();
+    let route = topology.route(&topology.shards(), store.pinned.as_ref());
     tokio::select! {
         result = store.execute_within(sql, &settings, STATEMENT_TIMEOUT) => result.map(drop),
-        () = updates.wait_for(has_lost).map(drop) => {
-            Err(Error::Unknown("a server of another shard has stopped responding".to_owned()))
-        }
+        error = lost_server(store, &route) => Err(error),
     }
+}
+
+/// Runs a query on exactly this route.
+async fn rows_by<T: Decode>(store: &Store, route: &Route, sql: &str) -> Result<Vec<T>, Error> {
+    let server = route.coordinator.as_ref().map_or_else(|| store.clone(), |url| store.at(url));
+    let topology = store.topology();
+    if route.coordinator.as_ref().is_some_and(|url| !topology.own_urls().contains(url)) {
+        // Probes reach that server only through this node's own, and a firewall may drop its packets.
+        probes::ping_as_reader(&server).await?;
+    }
+    let sql = topology.rewriter(route, &[])(sql);
+    // It lists any number of links, which ClickHouse passes on to the shards as a table.
+    let size = ("max_query_size", (QUERY_BYTES_MAX + sql.len()).to_string());
+    let settings = [limits(), distributed_settings(), vec![size]].concat();
+    tokio::select! {
+        rows = server.query_rows::<T>(&sql, &settings, usize::MAX).try_collect() => rows,
+        error = lost_server(store, route) => Err(error),
+    }
+}
+
+/// Waits until a route's server of another shard stops responding. ClickHouse would wait minutes for it.
+async fn lost_server(store: &Store, route: &Route) -> Error {
+    let own = store.topology().own_urls();
+    let has_lost =
+        |now: &Arc<Topology>| route.servers.iter().any(|url| !own.contains(url) && !now.is_reachable(url));
+    store.shared.topology.subscribe().wait_for(has_lost).map(drop).await;
+    Error::Unknown("a server of another shard has stopped responding".to_owned())
 }
 
 pub(super) fn limits() -> Vec<(&'static str, String)> {
     vec![
         ("max_execution_time", STATEMENT_TIMEOUT.as_secs().to_string()),
-        // Statements list links and services.
-        ("max_query_size", (4 << 20).to_string()),
+        ("max_query_size", QUERY_BYTES_MAX.to_string()),
         ("max_bytes_before_external_group_by", MEMORY_BYTES.to_string()),
         ("max_bytes_before_external_sort", MEMORY_BYTES.to_string()),
         ("wait_end_of_query", "1".to_owned()),

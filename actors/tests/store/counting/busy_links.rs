@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use metaflow_counting::{choice::observations::differences, store::Regions};
+use metaflow_counting::choice::observations::differences;
 use metaflow_schema::{
     enums::ObservationPoint::{self, Client, Server},
     tables::{
@@ -37,7 +37,7 @@ async fn only_links_with_a_gap_are_compared_second_by_second() {
     };
     insert(&store, &[(1, link(0..0)), (2, link(200..201))]).await;
     for table in [&APPLICATION_MAP_1S, &APPLICATION_MAP_1M, &L7_FLOW_LOG] {
-        let sql = differences(table, &(START + 60..START + 360), &BTreeSet::new(), &Regions::default());
+        let sql = (differences(table, START + 60..START + 360, BTreeSet::new()).merged)(None);
         let rows = store.rows(&sql).await.unwrap();
         assert_eq!(Vec::from_iter(rows.iter().map(|row| row[0].clone())), [(2_u64 << 32).to_string()]);
     }

@@ -33,8 +33,8 @@ use super::{
 };
 use crate::{
     rules::{Links, Side, TLS_OFFSET, link_key, side},
-    sql::{each_of, table_name, within},
-    store::{Regions, Row},
+    sql::{each_of, is_one_of, table_name, within},
+    store::{LinkQuery, Row},
 };
 
 /// Enough samples of a link to find the backends of a load balancer.
@@ -151,12 +151,16 @@ impl Source {
         )
     }
 
-    /// A statement for the `server_key`s whose requests may have a match in whole minutes. A link that has
-    /// both its observers in one region is not compared with other regions.
-    pub(crate) fn select_servers(&self, range: &Range<u32>, regions: &Regions) -> String {
-        let found = regions.each(&self.irregular_links(range, None));
-        let is_wanted = found.map(|found| format!("{} IN (SELECT link FROM ({found}))", link()));
-        format!("SELECT DISTINCT key FROM ({})", self.irregular_links(range, is_wanted.as_deref()))
+    /// A query for the `server_key`s whose requests may have a match in whole minutes. A link that has both
+    /// its observers in one region is not compared with other regions.
+    pub(crate) fn select_servers<'a>(&'a self, range: &'a Range<u32>) -> LinkQuery<'a, u64> {
+        let merged = move |links: Option<Vec<u64>>| {
+            let is_wanted = links.map(|links| is_one_of(&link(), &links));
+            let irregular = self.irregular_links(range, is_wanted.as_deref());
+            format!("SELECT DISTINCT key FROM ({irregular}) ORDER BY key")
+        };
+        let regional = format!("SELECT link FROM ({})", self.irregular_links(range, None));
+        LinkQuery { regional, merged: Box::new(merged) }
     }
 
     /// The condition that a row is among the samples from a range of the `links`, which is a query. The

@@ -19,8 +19,8 @@ use serde::Deserialize;
 use super::{matches::Matches, sides::LATE_SECONDS};
 use crate::{
     rules::{Links, REQUEST_HASH, Side, link_key, link_number, side_unless},
-    sql::{each_of, minutes, seconds, table_name, within},
-    store::{Regions, Row},
+    sql::{each_of, is_one_of, minutes, seconds, table_name, within},
+    store::{LinkQuery, Row},
 };
 
 /// The longest range of [`differences`], which has a bit for each minute.
@@ -146,32 +146,39 @@ pub fn volume(table: &Table) -> &'static str {
     }
 }
 
-/// A statement for the [`Difference`]s in whole minutes and the seconds next to them.
+/// A query for the [`Difference`]s in whole minutes and the seconds next to them.
 ///
 /// Sides that agree in each region also agree in all. So only the links that differ in some region are
 /// compared across regions, with all links of their server where those affect each other.
 pub fn differences(
     table: &'static Table,
-    range: &Range<u32>,
-    restarted: &BTreeSet<u64>,
-    regions: &Regions,
-) -> String {
-    let differing = |columns: &str, condition: &str| {
+    range: Range<u32>,
+    restarted: BTreeSet<u64>,
+) -> LinkQuery<'static, u64> {
+    let differing = move |columns: &str, condition: &str| {
         format!(
             "SELECT {columns} FROM ({}) ARRAY JOIN links AS link WHERE compares_all OR link.4",
-            differing_servers(table, range, restarted, condition),
+            differing_servers(table, &range, &restarted, condition),
         )
     };
-    let key = format!("if(compares_all OR is_merged, server, {}) AS wanted", link_key("server", "link.1"));
-    let is_wanted = regions.each(&differing(&key, "")).map(|found| {
-        let (server, keys) = (Links(table).server(""), format!("SELECT wanted FROM ({found})"));
-        format!(" AND ({} IN ({keys}) OR {server} IN ({keys}))", link_key(&server, "client_key"))
-    });
-    differing(
-        "server, link.1 AS client, nullIf(toUInt8(common_side), 0) AS only_side, link.2 AS minutes, \
-         link.3 AS server_key",
-        &is_wanted.unwrap_or_default(),
-    )
+    let key = format!("DISTINCT if(compares_all OR is_merged, server, {})", link_key("server", "link.1"));
+    let regional = differing(&key, "");
+    let merged = move |keys: Option<Vec<u64>>| {
+        let server = Links(table).server("");
+        let is_wanted = keys.map(|keys| {
+            format!(
+                " AND ({} OR {})",
+                is_one_of(&link_key(&server, "client_key"), &keys),
+                is_one_of(&server, &keys)
+            )
+        });
+        differing(
+            "server, link.1 AS client, nullIf(toUInt8(common_side), 0) AS only_side, link.2 AS minutes, \
+             link.3 AS server_key",
+            &is_wanted.unwrap_or_default(),
+        )
+    };
+    LinkQuery { regional, merged: Box::new(merged) }
 }
 
 /// A query for each `server` with a difference, and its `links`. `condition` is empty or starts with `AND`.

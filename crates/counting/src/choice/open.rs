@@ -44,6 +44,23 @@ pub fn choose(mut links: Vec<Link>) -> [Vec<u64>; 2] {
     [Side::Client, Side::Server].map(|preferred| keys(&links, preferred as u8))
 }
 
+/// The servers that may need keys, given the links that are unusual by one region's rows. Those that only
+/// have their ends in two regions are usual.
+pub(crate) fn unusual_servers(mut links: Vec<Link>) -> Vec<u64> {
+    let key = |link: &Link| (link.server, link.client, link.purposes);
+    links.sort_unstable_by_key(key);
+    let is_unusual = |rows: &&[Link]| {
+        let Seen { sides, is_relayed, continued } =
+            rows.iter().map(Link::seen).fold(Seen::default(), Seen::merge);
+        rows[0].client == ANY_CLIENT_KEY || sides & BOTH_SIDES != BOTH_SIDES || is_relayed || continued != 0
+    };
+    links
+        .chunk_by(|one, other| key(one) == key(other))
+        .filter(is_unusual)
+        .map(|rows| rows[0].server)
+        .collect()
+}
+
 /// Two keys for each server on which the preferred side does not count, and for each link that differs from
 /// its server: that of the side which loses, and the winner's.
 fn keys(links: &[Link], preferred: u8) -> Vec<u64> {
@@ -128,6 +145,21 @@ mod tests {
                 |side: &u8| (*side == 2) ^ has(!SERVER, *side) ^ has(link_number(SERVER, client), *side);
             assert_eq!(Vec::from_iter((1..=3).filter(counts)), [winner], "client {client} of {links:?}");
         }
+    }
+
+    #[test]
+    fn a_link_with_its_ends_in_two_regions_is_usual() {
+        let link = |(server, client, sides, continued)| Link {
+            server,
+            client,
+            purposes: BOTH_SIDES,
+            sides,
+            relayed: false,
+            continued,
+        };
+        let clients = [(1, 5, 1, 0), (2, 5, 1, 0), (3, ANY_CLIENT_KEY, 1, 0), (4, 5, 1, 1)];
+        let servers = [(1, 5, 2, 0), (2, 6, 2, 0), (3, ANY_CLIENT_KEY, 2, 0), (4, 5, 2, 0)];
+        assert_eq!(unusual_servers(clients.into_iter().chain(servers).map(link).collect()), [2, 2, 3, 4]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::{
         sidecars::MeshedLinks,
         sides::{APART_SECONDS, Chooser, Departure, Restart, Restarts},
     },
-    store::{Reach::Shards, Regions, Store, row, rows},
+    store::{Reach::Shards, Store, row, rows},
 };
 
 /// The links that one statement lists, which take up to 3.5 MB.
@@ -41,13 +41,11 @@ impl<'a, S: Store> Comparer<'a, S> {
     pub(super) async fn new(store: &'a S, range: Range<u32>) -> Result<Self> {
         let mut restarts = Restarts::default();
         store.read(Shards, &Restarts::select(&range), &mut |row: Restart| restarts.add(row)).await?;
-        let request_differences = differences(store, &APPLICATION_MAP_1M, &range, &restarts).await?;
+        let query = observations::differences(&APPLICATION_MAP_1M, range.clone(), restarts.agents());
+        let request_differences = store.read_links(query).await?;
         let mut matches = Matches::default();
         for source in Source::all() {
-            let query = |regions: &Regions| source.select_servers(&range, regions);
-            let mut servers: Vec<u64> = store.read_links(&query).await?;
-            // Every region must draw the same samples for a statement.
-            servers.sort_unstable();
+            let servers: Vec<u64> = store.read_links(source.select_servers(&range)).await?;
             for servers in servers.chunks(STATEMENT_LINKS_MAX) {
                 let sql = source.select_pairs(&range, servers);
                 store.read(Shards, &sql, &mut |row: Pair| matches.add(row)).await?;
@@ -105,7 +103,9 @@ impl<'a, S: Store> Comparer<'a, S> {
         if table.number == APPLICATION_MAP_1M.number {
             return Ok(self.request_differences.clone());
         }
-        differences(self.store, table, &self.range, &self.restarts).await
+        self.store
+            .read_links(observations::differences(table, self.range.clone(), self.restarts.agents()))
+            .await
     }
 
     /// Only the observations of one group of servers are in memory at a time.
@@ -147,15 +147,4 @@ impl<'a, S: Store> Comparer<'a, S> {
         }
         Ok(departures.into_iter().map(|it| (table.number, it)).collect())
     }
-}
-
-async fn differences(
-    store: &impl Store,
-    table: &'static Table,
-    range: &Range<u32>,
-    restarts: &Restarts,
-) -> Result<Vec<Difference>> {
-    let restarted = restarts.agents();
-    let query = |regions: &Regions| observations::differences(table, range, &restarted, regions);
-    store.read_links(&query).await
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use metaflow_schema::{
     Table,
     rollup::Rollup,
@@ -19,7 +19,7 @@ use crate::{
         stand_ins::StandIns,
     },
     sql::seconds,
-    store::{Reach::Shards, Regions, Store, row},
+    store::{Reach::Shards, Store, row},
 };
 
 /// Whether there is anything to find or to add up for a rollup.
@@ -38,8 +38,8 @@ pub(super) async fn find(
     let mut tables = vec![if has_spans(metrics) { &L7_FLOW_LOG } else { &L4_FLOW_LOG }, metrics];
     tables.extend(Rollup::of(metrics).map(|rollup| rollup.raw_minutes));
     tables.dedup_by_key(|table| table.number);
-    let query = |regions: &Regions| peers::count_nameable(&tables, range, regions);
-    let links: (u32, u32) = store.read_links(&query).await?.pop().context("a count has no row")?;
+    let mut counts: Vec<(u32, u32)> = store.read_links(peers::count_nameable(&tables, range)).await?;
+    let links = counts.pop().unwrap_or_default();
     let mut found = Findings { nameable_links: links.into(), ..Findings::default() };
     if !has_spans(metrics) {
         return Ok(found);

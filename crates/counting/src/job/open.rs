@@ -12,10 +12,14 @@ use tokio::task::spawn_blocking;
 
 use super::{Inputs, MINUTE, findings, index, progress, schedule};
 use crate::{
-    choice,
-    rules::{Generations, Links, findings::Findings, open::select_links},
+    choice::open::{Link, choose, unusual_servers},
+    rules::{
+        Generations, Links,
+        findings::Findings,
+        open::{select_links, select_unusual_links},
+    },
     sql::seconds,
-    store::{Regions, Store},
+    store::{LinkQuery, Store},
     view::Progress,
 };
 
@@ -81,7 +85,11 @@ async fn choose_sides(
     range: &Range<u32>,
 ) -> Result<[Vec<u64>; 2]> {
     let generations = Generations::Published { is_distributed: store.shards().is_distributed() };
-    let query = |regions: &Regions| select_links(Links(table), &seconds(range), generations, regions);
-    let links = store.read_links(&query).await?;
-    Ok(spawn_blocking(|| choice::open::choose(links)).await?)
+    let (links, range) = (Links(table), &seconds(range));
+    let merged = |unusual: Option<Vec<Link>>| {
+        select_links(links, range, generations, unusual.map(unusual_servers).as_deref())
+    };
+    let regional = select_unusual_links(links, range, generations);
+    let links = store.read_links(LinkQuery { regional, merged: Box::new(merged) }).await?;
+    Ok(spawn_blocking(|| choose(links)).await?)
 }

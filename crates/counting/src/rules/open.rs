@@ -7,10 +7,7 @@
 use metaflow_schema::tables::{rollup::OPEN_MINUTES, sides::ANY_CLIENT_KEY};
 
 use super::{Generations, Links, Side, link_key, recorded};
-use crate::{
-    sql::{Seconds, minutes, table_name, within},
-    store::Regions,
-};
+use crate::sql::{Seconds, is_one_of, minutes, table_name, within};
 
 /// How far before the open minutes a row of the preferred side keeps the others from counting.
 const LOOKAROUND_SECONDS: i64 = 60;
@@ -18,15 +15,35 @@ const LOOKAROUND_SECONDS: i64 = 60;
 const COLUMNS: &str = "server, client, purposes, sides, relayed, continued";
 
 /// A statement for the [`crate::choice::open::Link`]s of the minutes in a range, which follows a closed one.
-///
-/// It leaves out the servers with only [usual](is_usual) links, which need no keys. Regions find the other
-/// servers from the links that are not usual by their own rows.
+/// It has all links of the servers with an [unusual](is_usual) one, among these `servers` if there is a list.
 pub(crate) fn select_links(
     links: Links,
     range: &Seconds,
     generations: Generations,
-    regions: &Regions,
+    servers: Option<&[u64]>,
 ) -> String {
+    let is_wanted = |server: &str| servers.map_or_else(|| "1".to_owned(), |list| is_one_of(server, list));
+    format!(
+        "SELECT {COLUMNS} FROM (SELECT {COLUMNS}, min({}) OVER (PARTITION BY server) AS is_usual FROM ({})) \
+         WHERE NOT is_usual AND {}",
+        is_usual(),
+        all_links(links, range, generations, &is_wanted(&links.server(""))),
+        is_wanted("server"),
+    )
+}
+
+/// Like [`select_links`], for only the unusual ones.
+pub(crate) fn select_unusual_links(links: Links, range: &Seconds, generations: Generations) -> String {
+    format!("SELECT {COLUMNS} FROM ({}) WHERE NOT {}", all_links(links, range, generations, "1"), is_usual())
+}
+
+/// The condition that a link has one client and rows of both ends, and continues no departure. A server whose
+/// links are all like that needs no keys.
+fn is_usual() -> String {
+    format!("(client != {ANY_CLIENT_KEY} AND bitAnd(sides, 3) = 3 AND NOT relayed AND continued = 0)")
+}
+
+fn all_links(links: Links, range: &Seconds, generations: Generations, filter: &str) -> String {
     let around = within(&minutes(&(range.start - LOOKAROUND_SECONDS..range.end)));
     let sides = |prefix: &str, side: &str, filter: &str| {
         format!(
@@ -40,34 +57,14 @@ pub(crate) fn select_links(
             links.is_observation(),
         )
     };
-    // A host that forwards a connection acts as the client of the link that it forwards to.
-    let relayed = sides("relay_", "1", "relay_server_key != 0");
-    let observed = |filter: &str| format!("{} UNION ALL {relayed}", sides("", &links.side(), filter));
-    let continued = format!(
-        "SELECT server, client, preferred, 0 AS no_sides, 0 AS not_relayed, winner {} AND last_second = 59",
-        recorded(links.0.number, generations, &(range.start - 60..range.start)),
-    );
-    let is_row_usual = is_usual("sides", "relayed OR continued != 0");
-    let found = regions.each(&format!("SELECT {COLUMNS} FROM ({}) WHERE NOT {is_row_usual}", observed("1")));
-    let is_wanted = found.map(|found| {
-        format!(
-            "{} IN (SELECT server FROM ({found} UNION ALL {continued}) GROUP BY server, client, purposes \
-             HAVING NOT {})",
-            links.server(""),
-            is_usual("groupBitOr(sides)", "max(relayed OR continued != 0)"),
-        )
-    });
     format!(
-        "SELECT {COLUMNS} FROM (SELECT {COLUMNS}, min({is_row_usual}) OVER (PARTITION BY server) AS is_usual \
-         FROM ({} UNION ALL {continued})) WHERE NOT is_usual",
-        observed(is_wanted.as_deref().unwrap_or("1")),
+        "{} UNION ALL {} UNION ALL SELECT server, client, preferred, 0 AS no_sides, 0 AS not_relayed, winner \
+         {} AND last_second = 59",
+        sides("", &links.side(), filter),
+        // A host that forwards a connection acts as the client of the link that it forwards to.
+        sides("relay_", "1", "relay_server_key != 0"),
+        recorded(links.0.number, generations, &(range.start - 60..range.start)),
     )
-}
-
-/// The condition that a link has one client, rows of both ends, and nothing that `overrides` its preferred
-/// side. If that holds for all links of a server, [`crate::choice::open`] has no exception for any.
-fn is_usual(sides: &str, overrides: &str) -> String {
-    format!("(client != {ANY_CLIENT_KEY} AND bitAnd({sides}, 3) = 3 AND NOT ({overrides}))")
 }
 
 /// The condition that a row's side swaps its part with another: it counts although it is not the preferred

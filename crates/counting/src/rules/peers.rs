@@ -21,8 +21,8 @@ use metaflow_schema::{
 
 use super::link_key;
 use crate::{
-    sql::{Seconds, table_name, within},
-    store::Regions,
+    sql::{Seconds, is_one_of, table_name, within},
+    store::LinkQuery,
 };
 
 /// The suffixes of the client's and the server's columns.
@@ -175,11 +175,8 @@ pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_distribut
 
 /// A query for the numbers of links in a range whose client and whose server may get a name. Each table's
 /// rows are labeled when they arrive, so a peer may be unresolved in only one of them.
-pub(crate) fn count_nameable(tables: &[&'static Table], range: &Seconds, regions: &Regions) -> String {
-    let bits = |[client, server]: [String; 2]| format!("groupBitOr(({client}) + 2 * ({server}))");
-    let (link, has_unresolved) =
-        (link_key("server_key", "client_key"), SIDES.map(is_unresolved).join(" OR "));
-    let rows = |table: &Table, condition: &str| {
+pub(crate) fn count_nameable<'a>(tables: &'a [&'static Table], range: &'a Seconds) -> LinkQuery<'a, u64> {
+    let rows = move |table: &Table, condition: &str| {
         let margin = i64::from(if table.interval == Some(60) { 60 } else { BOUNDARY_SECONDS });
         format!(
             "FROM {} WHERE {} AND client_key > {ANY_CLIENT_KEY} AND ({condition})",
@@ -187,30 +184,30 @@ pub(crate) fn count_nameable(tables: &[&'static Table], range: &Seconds, regions
             within(&(range.start - margin..range.end + margin)),
         )
     };
-    let unresolved = tables
-        .iter()
-        .map(|table| format!("SELECT DISTINCT {link} AS wanted {}", rows(table, &has_unresolved)));
-    let unresolved = Vec::from_iter(unresolved).join(" UNION ALL ");
-    let found = regions.each(&format!("SELECT DISTINCT wanted FROM ({unresolved})"));
-    let is_wanted = found.map(|found| format!("{link} IN (SELECT wanted FROM ({found}))"));
-    let links_of = |table: &&'static Table| {
-        // Names come from the metrics.
-        let condition = match table.interval {
-            Some(_) => is_wanted.as_deref().unwrap_or("1"),
-            None => &has_unresolved,
+    let (link, has_unresolved) =
+        (link_key("server_key", "client_key"), SIDES.map(is_unresolved).join(" OR "));
+    let unresolved =
+        tables.iter().map(|table| format!("SELECT DISTINCT {link} AS link {}", rows(table, &has_unresolved)));
+    let regional = format!("SELECT DISTINCT link FROM ({})", Vec::from_iter(unresolved).join(" UNION ALL "));
+    let merged = move |links: Option<Vec<u64>>| {
+        let bits = |[client, server]: [String; 2]| format!("groupBitOr(({client}) + 2 * ({server}))");
+        let is_wanted = links.map_or_else(|| "1".to_owned(), |links| is_one_of(&link, &links));
+        let links_of = |table: &&'static Table| {
+            format!(
+                "SELECT {link} AS link, {} AS unnamed, {} AS own {} GROUP BY link",
+                bits(SIDES.map(is_unresolved)),
+                bits(SIDES.map(is_own)),
+                // Names come from the metrics.
+                rows(table, if table.interval.is_some() { &is_wanted } else { &has_unresolved }),
+            )
         };
         format!(
-            "SELECT {link} AS link, {} AS unnamed, {} AS own {} GROUP BY link",
-            bits(SIDES.map(is_unresolved)),
-            bits(SIDES.map(is_own)),
-            rows(table, condition),
+            "SELECT toUInt32(countIf(bitTest(sides, 0))), toUInt32(countIf(bitTest(sides, 1))) FROM \
+             (SELECT bitAnd(groupBitOr(unnamed), groupBitOr(own)) AS sides FROM ({}) GROUP BY link)",
+            Vec::from_iter(tables.iter().map(links_of)).join(" UNION ALL "),
         )
     };
-    format!(
-        "SELECT toUInt32(countIf(bitTest(sides, 0))), toUInt32(countIf(bitTest(sides, 1))) FROM \
-         (SELECT bitAnd(groupBitOr(unnamed), groupBitOr(own)) AS sides FROM ({}) GROUP BY link)",
-        Vec::from_iter(tables.iter().map(links_of)).join(" UNION ALL "),
-    )
+    LinkQuery { regional, merged: Box::new(merged) }
 }
 
 /// The `link` of [`named_links`] that a row belongs to.
