@@ -90,13 +90,13 @@ impl Shards {
         }
     }
 
-    /// The most rows that a server has sent to another one for a statement of the job, since a Unix second.
+    /// The most rows that a server has returned to anyone for a statement of the job, since a Unix second.
     async fn most_rows_sent(&self, shard: usize, since: u64) -> u64 {
         assert_eq!(self.execute(shard, "SYSTEM FLUSH LOGS").await, "");
         // Only the job's statements may take ten minutes.
         let sql = format!(
-            "SELECT max(result_rows) FROM system.query_log WHERE NOT is_initial_query AND \
-             initial_query_start_time >= {since} AND Settings['max_execution_time'] = '600'"
+            "SELECT max(result_rows) FROM system.query_log WHERE initial_query_start_time >= {since} \
+             AND Settings['max_execution_time'] = '600'"
         );
         self.execute(shard, &sql).await.trim().parse().unwrap()
     }
