@@ -23,7 +23,7 @@ enum Kind {
 
 impl Kind {
     /// The numbers of these fields in a data point.
-    fn attributes_and_flags(self) -> (u32, u32) {
+    fn attributes_and_flags(self) -> (u64, u64) {
         match self {
             Self::Gauge | Self::Sum | Self::Summary => (7, 8),
             Self::Histogram => (9, 10),
