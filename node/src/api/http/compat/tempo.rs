@@ -134,7 +134,7 @@ async fn by_trace_id(
     Query(Range { start, end }): Query<Range>,
     headers: HeaderMap,
 ) -> Response {
-    let ((seed, trace), caveats) = match traces::find(&services, &id, start, end).await {
+    let ((seed, trace), caveats) = match trace::find(&services, &id, start, end).await {
         Ok(found) => found,
         Err(response) => return response,
     };
