@@ -113,8 +113,8 @@ pub(super) async fn stored_pushes(
     Ok(stored)
 }
 
-/// `None` if no other shard can be read. A shard that fails must not stop the writes to the others, so what it
-/// has is left to `duplicates`.
+/// `None` if no other shard can be read. A shard that fails must not stop the writes to the others, so what
+/// it has is left to `duplicates`.
 async fn rows_of_region(store: &Store, sql: &str) -> Option<Vec<u64>> {
     if store.topology().region_shards().len() == 1 {
         return None;

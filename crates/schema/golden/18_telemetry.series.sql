@@ -10,6 +10,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`series`
     `metric_type` LowCardinality(String) COMMENT 'counter, gauge, histogram, summary and so on; empty if unknown' CODEC(ZSTD(1)),
     `metric_unit` LowCardinality(String) COMMENT 'unit of the metric' CODEC(ZSTD(1)),
     `metric_help` String COMMENT 'description of the metric' CODEC(ZSTD(1)),
+    `label_types` Map(LowCardinality(String), String) COMMENT 'the type of each label that was not sent as a string, as in attribute_types of spans' CODEC(ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(ZSTD(1)),

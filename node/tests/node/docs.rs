@@ -135,7 +135,7 @@ fn http_references_are_current() {
     reference::check("reference/openapi.json", &(openapi.to_pretty_json().unwrap() + "\n"));
     let document = serde_json::to_value(openapi).unwrap();
     let scope = |path: &str, method: &str| &document["paths"][path][method]["security"][0]["token"][0];
-    assert_eq!([scope("/v1/query", "post"), scope("/v1/audit", "get")], ["read", "admin"]);
+    assert_eq!([scope("/v1/wal", "get"), scope("/v1/audit", "get")], ["read", "admin"]);
     let page = reference::http::render(include_str!("docs/http_introduction.txt"), &document);
     reference::check("reference/http-api.md", &page);
 }

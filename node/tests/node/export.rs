@@ -138,7 +138,7 @@ async fn check_histograms(other: &Node) {
     let sql = "SELECT Uniq(metric) FROM series WHERE metric LIKE 'wait%' AND metric_type = 'histogram'";
     other.expect_rows(sql, json!([[3]])).await;
     let sql = "SELECT label_type FROM series WHERE metric = 'size' GROUP BY 1 ORDER BY 1";
-    other.expect_rows(sql, json!([[r#"{"status_code":"int"}"#], ["{}"]])).await;
+    other.expect_rows(sql, json!([[""], [r#"{"status_code":"int"}"#]])).await;
 }
 
 async fn overflow_the_dead_queue(node: &Node, other: &Node, second: u64) {
