@@ -165,6 +165,11 @@ test("SQL reads only whole buckets that are stored", () =>
     to: 1_139,
   }));
 
+test("SQL ends where the node's counted figures do, 7 to 17 seconds ago", () => {
+  const end = (now: number) => sqlRange({ range: { from: now - 300, to: now }, now, bindings }).to + 1;
+  expect([1_206.9, 1_207, 1_216.9].map(end)).toEqual([1_190, 1_200, 1_200]);
+});
+
 test("a panel shows all notes of its SQL query, except that on the time zone", async () => {
   const late = "rows that arrived late for 2040-01-01 00:00:00 UTC or later may not be counted yet";
   vi.mocked(post).mockResolvedValue({

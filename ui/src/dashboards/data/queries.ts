@@ -64,11 +64,11 @@ const SCRAPE_SECONDS = 15;
 const SERIES_MAX = 500;
 const ROWS_MAX = 10_000;
 const LINES = 200;
-/** The latest seconds are not stored yet. In long ranges, the open minute would cost more than the rest. */
-const DELAY_SECONDS = 8;
-const ROLLUP_DELAY_SECONDS = 20;
-/** Counted figures end at a multiple of this. */
+/** The node's counted figures end with the last window that is this old, and panels must end with them. */
+const DELAY_SECONDS = 7;
 const WINDOW_SECONDS = 10;
+/** In long ranges, the open minute would cost more than the rest. */
+const ROLLUP_DELAY_SECONDS = 20;
 /** Stands for an unset tag. */
 export const UNNAMED = "(none)";
 
