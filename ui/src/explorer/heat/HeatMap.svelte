@@ -70,7 +70,7 @@
     context.textAlign = "right";
     const errors = cellBounds(heat, range, area, { column: 0, row: "errors" });
     context.fillText("errors", LEFT - 8, errors.y + errors.height / 2);
-    for (const row of labeledRows(heat)) {
+    for (const row of labeledRows(heat, area)) {
       const { y, height } = cellBounds(heat, range, area, { column: 0, row });
       context.fillText(duration(heat.edges[row]), LEFT - 8, y + height);
     }

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { cellAt, cellBox, hull, cellBounds, type Cell } from "./cells";
+import { cellAt, cellBox, hull, cellBounds, labeledRows, type Cell } from "./cells";
 import type { Heat } from "./heat";
 
 const MAP: Heat = {
@@ -40,4 +40,10 @@ test("a selection takes its cells' bounds and is unbounded at the edges", () => 
     to: 110,
     onlyErrors: true,
   });
+});
+
+test("powers of ten are labeled, unless their labels would overlap", () => {
+  expect(labeledRows(MAP, AREA)).toEqual([2, 1, 0]);
+  const edges = [1, 10, 18, 32, 56, 100, 178, 316, 562];
+  expect(labeledRows({ ...MAP, edges }, AREA)).toEqual([5, 1]);
 });

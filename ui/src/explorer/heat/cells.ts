@@ -24,6 +24,7 @@ interface Area {
 const ERRORS_HEIGHT = 14;
 /** Gap between the error row and the latency rows. */
 const GAP = 4;
+const LABEL_HEIGHT = 12;
 
 const rowHeight = ({ edges }: Heat, { height }: Area) => (height - ERRORS_HEIGHT - GAP) / (edges.length - 1);
 
@@ -75,6 +76,12 @@ export function cellBox({ times, width, edges }: Heat, [first, last]: [Cell, Cel
   };
 }
 
-/** Rows whose lower bound is a power of ten; these get an axis label. */
-export const labeledRows = ({ edges }: Heat) =>
-  edges.slice(0, -1).flatMap((edge, row) => (Number.isInteger(Math.log10(edge)) ? [row] : []));
+/** The rows with an axis label: those whose lower bound is a power of ten, if the label above leaves room. */
+export function labeledRows(heat: Heat, area: Area): number[] {
+  const rows: number[] = [];
+  for (let row = heat.edges.length - 2; row >= 0; row--) {
+    const hasRoom = ((rows.at(-1) ?? Infinity) - row) * rowHeight(heat, area) >= LABEL_HEIGHT;
+    if (hasRoom && Number.isInteger(Math.log10(heat.edges[row]!))) rows.push(row);
+  }
+  return rows;
+}

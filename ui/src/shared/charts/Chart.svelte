@@ -113,6 +113,12 @@
     };
   }
 
+  /** The least distance between labels, in pixels. Steps of 30 seconds or less have wider labels. */
+  function timeSpace(_: uPlot, __: number, from: number, to: number, pixels: number) {
+    const [withMinutes, withSeconds] = [50, 64];
+    return (30 * pixels) / (to - from) >= withMinutes ? withSeconds : withMinutes;
+  }
+
   function timeLabels(plot: uPlot, splits: number[], _: number, __: number, step: number) {
     return splits.map((seconds) => {
       const left = ((range.to - seconds) / (range.to - range.from)) * (plot.width - scale);
@@ -182,7 +188,7 @@
       },
       scales: { x: { range: () => [range.from, range.to] }, y: { range: valueRange } },
       axes: [
-        { ...axis(), size: 24, values: timeLabels },
+        { ...axis(), size: 24, values: timeLabels, space: timeSpace },
         { ...axis(), size, values: valueLabels, space: 34, ...(isBinary && { incrs: POWERS_OF_TWO }) },
       ],
       series: [{}, ...current.map(style), ...before.map(dashed)],

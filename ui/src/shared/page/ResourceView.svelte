@@ -65,6 +65,9 @@
     color: var(--quiet);
     font-size: 13px;
   }
+  :global(.panel) .note:last-child {
+    padding-bottom: 8px;
+  }
   .waiting {
     padding: 40px 0;
     color: var(--quiet);
