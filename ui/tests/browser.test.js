@@ -9,9 +9,8 @@ import assert from "node:assert/strict";
 import { after, afterEach, before, beforeEach, test } from "node:test";
 
 import AxeBuilder from "@axe-core/playwright";
-import { chromium } from "playwright-core";
 
-import { startNode, waitFor } from "./support.js";
+import { launchBrowser, startNode, waitFor } from "./support.js";
 
 const url = process.env.METAFLOW_URL ?? "http://127.0.0.1:20416";
 const PAGES = [
@@ -51,7 +50,7 @@ let page;
 let browserErrors;
 
 before(async () => {
-  browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
+  browser = await launchBrowser();
 });
 after(() => browser.close());
 

@@ -10,11 +10,10 @@ import { after, afterEach, before, beforeEach, test } from "node:test";
 import { promisify } from "node:util";
 
 import AxeBuilder from "@axe-core/playwright";
-import { chromium } from "playwright-core";
 
 import { seed, SLOW_STATEMENT } from "./dashboards.seed.js";
 import { rangeFrom } from "./seed.js";
-import { startNode, waitFor } from "./support.js";
+import { launchBrowser, startNode, waitFor } from "./support.js";
 
 let browser, context, page, node, url, start, browserErrors;
 
@@ -28,7 +27,7 @@ async function post(path, value) {
 }
 
 before(async () => {
-  browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
+  browser = await launchBrowser();
   ({ url } = node = await startNode());
   start = await seed(url);
   const sql = `SELECT Sum(request) FROM application WHERE time >= ${start}`;

@@ -10,7 +10,8 @@ import { after, before, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 
 import AxeBuilder from "@axe-core/playwright";
-import { chromium } from "playwright-core";
+
+import { launchBrowser } from "./support.js";
 
 const { env } = process;
 const url = env.METAFLOW_URL;
@@ -85,7 +86,7 @@ let startedAt;
 
 before(async () => {
   startedAt = Date.now();
-  browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
+  browser = await launchBrowser();
 });
 after(() => browser.close());
 

@@ -11,9 +11,8 @@ import { after, afterEach, before, beforeEach, test } from "node:test";
 
 import AxeBuilder from "@axe-core/playwright";
 import Provider from "oidc-provider";
-import { chromium } from "playwright-core";
 
-import { freePorts, waitFor } from "./support.js";
+import { freePorts, launchBrowser, waitFor } from "./support.js";
 
 const program = process.env.METAFLOW_PROGRAM ?? "metaflow";
 const cwd = await mkdtemp(join(tmpdir(), "metaflow-login-"));
@@ -74,7 +73,7 @@ before(async () => {
     `data_dir = "${cwd}/data"\ngrpc.listen = "127.0.0.1:${grpc}"\n${documented}`,
   );
   await startNode();
-  browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
+  browser = await launchBrowser();
 });
 after(async () => {
   await browser?.close();

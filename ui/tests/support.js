@@ -7,6 +7,15 @@ import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
+import { chromium } from "playwright-core";
+
+/** Starts Chromium. It resolves no other host, or the demo's agent would report its background lookups. */
+export function launchBrowser() {
+  const rules = "MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1";
+  const args = ["--no-sandbox", `--host-resolver-rules=${rules}`];
+  return chromium.launch({ executablePath: "/usr/bin/chromium", args });
+}
+
 export async function freePorts(count) {
   const servers = Array.from({ length: count }, () => createServer().listen(0, "127.0.0.1"));
   await Promise.all(servers.map((server) => once(server, "listening")));

@@ -12,10 +12,9 @@ import { readFile, writeFile } from "node:fs/promises";
 import { after, afterEach, before, beforeEach, test } from "node:test";
 
 import AxeBuilder from "@axe-core/playwright";
-import { chromium } from "playwright-core";
 
 import { rangeFrom, SECONDS, seed } from "./seed.js";
-import { freePorts, startNode, waitFor } from "./support.js";
+import { freePorts, launchBrowser, startNode, waitFor } from "./support.js";
 
 const CLICKS_MAX = 5;
 
@@ -27,7 +26,7 @@ async function firstValue(sql) {
 }
 
 before(async () => {
-  browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
+  browser = await launchBrowser();
   url = process.env.METAFLOW_SEEDED_URL ?? (node = await startNode()).url;
   if (node) await firstVisit();
   const sum = "SELECT Sum(request) FROM application WHERE auto_service = 'orders'";
