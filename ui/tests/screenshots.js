@@ -7,7 +7,7 @@
 import { mkdirSync } from "node:fs";
 import { join } from "node:path";
 
-import { chromium } from "playwright-core";
+import { launchBrowser } from "./support.js";
 
 const [url, directory, ...pages] = process.argv.slice(2);
 if (!pages.length) {
@@ -15,7 +15,7 @@ if (!pages.length) {
   process.exit(2);
 }
 mkdirSync(directory, { recursive: true });
-const browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
+const browser = await launchBrowser();
 for (const colorScheme of ["light", "dark"]) {
   for (const width of [1400, 390]) {
     const tab = await browser.newPage({ colorScheme, viewport: { width, height: width > 700 ? 900 : 844 } });
