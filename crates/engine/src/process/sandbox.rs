@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use landlock::{
-    ABI, Access, AccessFs, AccessNet, CompatLevel, Compatible, NetPort, Ruleset, RulesetAttr,
+    ABI, Access, AccessFs, AccessNet, CompatLevel, Compatible, NetPort, PathFd, Ruleset, RulesetAttr,
     RulesetCreatedAttr, RulesetError, path_beneath_rules,
 };
 
@@ -49,6 +49,9 @@ pub(super) fn enter(
         AccessFs::from_all(LANDLOCK) & !(AccessFs::Execute | AccessFs::MakeChar | AccessFs::MakeBlock);
     let settings = ["config.xml", "users.xml", "start.sql"].map(|name| directory.join(name));
     let state = [directory.join("data"), directory.join("log"), "/dev/null".into()];
+    // A rule belongs to an inode, and procfs makes a new one once memory pressure has evicted a path from the
+    // kernel's cache. An open descriptor keeps it there, for as long as the engine runs.
+    SYSTEM_PATHS.iter().flat_map(PathFd::new).for_each(std::mem::forget);
     Ruleset::default()
         .handle_access(AccessFs::from_all(LANDLOCK))?
         .handle_access(AccessNet::from_all(LANDLOCK))?
