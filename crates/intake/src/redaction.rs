@@ -42,7 +42,7 @@ pub(crate) fn redact(policy: Policy<'_>, groups: &mut [Group], metadata: &mut [M
         redactor.removed.take().map_or(0, |removed| redactor.digest(&removed.finish().to_le_bytes()))
     }));
     for Metadata { name, kind: _, help, unit } in metadata {
-        redactor.identifiers([name, unit]);
+        redactor.names([name, unit]);
         redactor.text(help);
     }
     digests
@@ -65,7 +65,8 @@ impl Redactor<'_> {
         if self.pairs(resource, |_, name, value| redaction.label(name, value)) {
             self.pairs(types, |_, _, _| None);
         }
-        self.identifiers([schema_url, tenant]);
+        self.names([schema_url]);
+        self.identifiers([tenant]);
         self.labels(stream, "");
         for series in series {
             let Series {
@@ -83,7 +84,7 @@ impl Redactor<'_> {
             let is_about_secrets = labels.get("secret").is_some() && name.contains("secret");
             self.labels(labels, if is_about_secrets { "secret" } else { "" });
             self.pairs(label_types, |_, _, _| None);
-            self.identifiers([name]);
+            self.names([name]);
             for Exemplar { time_ms: _, value: _, labels } in exemplars {
                 self.labels(labels, "");
             }
@@ -162,7 +163,7 @@ impl Redactor<'_> {
     fn scope(&mut self, sent: &Scope) -> Arc<Scope> {
         let mut scope = sent.clone();
         let Scope { name, version, attributes, schema_url } = &mut scope;
-        self.identifiers([name, version, schema_url]);
+        self.names([name, version, schema_url]);
         self.attributes(attributes);
         Arc::new(scope)
     }
@@ -199,7 +200,7 @@ impl Redactor<'_> {
     fn pairs(&mut self, pairs: &mut Labels, mask: impl Fn(&mut Self, &str, &str) -> Option<String>) -> bool {
         let mut changed: Option<Vec<(Cow<'_, str>, Cow<'_, str>)>> = None;
         for (at, (name, value)) in pairs.iter().enumerate() {
-            let masked = (self.identifier(name), mask(self, name, value));
+            let masked = (self.name(name), mask(self, name, value));
             if masked.0.is_some() || masked.1.is_some() {
                 (name, value).hash(self.removed.get_or_insert_default());
                 let all = changed.get_or_insert_with(|| {
@@ -222,15 +223,23 @@ impl Redactor<'_> {
     }
 
     fn identifiers<const N: usize>(&mut self, all: [&mut String; N]) {
+        let redaction = self.policy.redaction;
         for text in all {
-            let masked = self.identifier(text);
+            let masked = self.distinct(text, |text| redaction.identifier(text));
             self.set(text, masked);
         }
     }
 
-    fn identifier(&mut self, text: &str) -> Option<String> {
+    fn names<const N: usize>(&mut self, all: [&mut String; N]) {
+        for text in all {
+            let masked = self.name(text);
+            self.set(text, masked);
+        }
+    }
+
+    fn name(&mut self, text: &str) -> Option<String> {
         let redaction = self.policy.redaction;
-        self.distinct(text, |text| redaction.identifier(text))
+        self.distinct(text, |text| redaction.name(text))
     }
 
     /// Masks a text so that different texts stay different. A digest that it already has is kept.

@@ -5,6 +5,7 @@
 use crate::edit::{Edit, Mode};
 use crate::logs::{self, Scan};
 use crate::names::Field;
+use crate::numbers::{COMMON_CARD_DIGITS, has_card};
 use crate::shape::{self, CREDENTIAL_MIN};
 use crate::sql::{self, Dialect};
 use crate::{Ids, REDACTED, Redaction, traffic};
@@ -33,8 +34,17 @@ impl Redaction {
         self.field(name, value, Mode::Label)
     }
 
-    /// Redacts an ID, or the name of a metric or attribute. The operator's patterns do not apply, because a
-    /// chance match would break traces and queries.
+    /// Redacts the name of a metric, an attribute or the like.
+    pub fn name(&self, text: &str) -> Option<String> {
+        if has_card(text.as_bytes(), &COMMON_CARD_DIGITS) {
+            self.scan_identifier(text)
+        } else {
+            self.identifier(text)
+        }
+    }
+
+    /// Redacts an ID. Neither the operator's patterns nor the checksum of cards apply, because a chance match
+    /// would break traces and queries.
     pub fn identifier(&self, text: &str) -> Option<String> {
         let bytes = text.as_bytes();
         // The names of recording rules have colons.
@@ -43,6 +53,10 @@ impl Redaction {
         if is_name && !shape::has_vendor_token(bytes) && !bytes.contains(&b'@') {
             return None;
         }
+        self.scan_identifier(text)
+    }
+
+    fn scan_identifier(&self, text: &str) -> Option<String> {
         let scan = Scan { mode: Mode::Label, token_min: usize::MAX, ..self.scan() };
         self.settle(text, |text| logs::masked(text, scan))
     }

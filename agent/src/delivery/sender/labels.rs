@@ -11,7 +11,7 @@ pub(super) fn redact(policy: &Redaction, labels: &mut HashMap<String, String>) {
     let redacted = std::mem::take(labels).into_iter().map(|(name, value)| {
         let judged_name = if name.starts_with(VARIABLE_PREFIX) { "" } else { name.as_str() };
         let value = policy.label(judged_name, &value).unwrap_or(value);
-        (policy.identifier(&name).unwrap_or(name), value)
+        (policy.name(&name).unwrap_or(name), value)
     });
     *labels = redacted.collect();
 }

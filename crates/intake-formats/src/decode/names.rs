@@ -32,7 +32,7 @@ impl Spelling {
 
 /// Masks the credentials in a name before it is translated, which removes the signs that give them away.
 pub(crate) fn masked(name: &str) -> Cow<'_, str> {
-    let masked = BUILT_IN_RULES.identifier(name);
+    let masked = BUILT_IN_RULES.name(name);
     masked.map_or(Cow::Borrowed(name), |masked| masked.replace(['?', '*'], "redacted").into())
 }
 

@@ -190,7 +190,19 @@ fn prose_and_code_are_kept() {
         "/root/go/pkg/mod/google.golang.org/grpc@v1.60.1/server.go:1343 +0x1d",
     ];
     check(&lines.map(|line| (line, line)));
-    assert_eq!(Redaction::default().identifier("job:token:rate5m"), None);
+    assert_eq!(Redaction::default().name("job:token:rate5m"), None);
+}
+
+#[test]
+fn a_card_number_is_masked_in_a_name_but_may_be_a_span_id() {
+    let redaction = Redaction::default();
+    for name in ["4111111111111111", "4111-1111-1111-1111", "balance.4111111111111111", "_4111111111111111"] {
+        assert!(redaction.name(name).is_some_and(|masked| !masked.contains("1111")), "{name}");
+    }
+    assert_eq!(
+        [redaction.name("job.4111111111111112"), redaction.identifier("4111111111111111")],
+        [None, None]
+    );
 }
 
 #[test]
@@ -204,11 +216,12 @@ fn a_result_is_not_changed_by_redacting_it_again() {
     ];
     let redaction = Redaction { patterns: vec!["7 ".to_owned()].try_into().unwrap(), ..Redaction::default() };
     type Rule<'a> = &'a dyn Fn(&str) -> Option<String>;
-    let rules: [Rule<'_>; 7] = [
+    let rules: [Rule<'_>; 8] = [
         &|text| redaction.text(text),
         &|text| redaction.label("target", text),
         &|text| redaction.attribute("url.query", text),
         &|text| redaction.identifier(text),
+        &|text| redaction.name(text),
         &|text| redaction.statement("", text),
         &|text| redaction.statement("mssql", text),
         &|text| redaction.statement("redis", text),
