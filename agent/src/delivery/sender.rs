@@ -181,7 +181,7 @@ pub struct State {
     /// Addresses of the most recently tried nodes. Traffic with them is the agent's own.
     pub nodes: watch::Sender<Vec<SocketAddr>>,
     /// From the node's last heartbeat reply.
-    pub sender_warning: watch::Sender<Option<metaflow_wire::SenderWarning>>,
+    pub sender_warnings: watch::Sender<Vec<metaflow_wire::SenderWarning>>,
 }
 
 impl State {

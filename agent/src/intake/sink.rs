@@ -141,9 +141,10 @@ impl Sink {
             self.metrics.count_received(ReceiverCounter::Items, from.input, kind, items);
         }
         self.count_rejected(from, &rejected, now);
-        let warning = self.sender.sender_warning.borrow().clone();
-        let warning = warning.filter(|warning| tag_values.iter().any(|it| it.service == warning.service));
-        rejected.warning = warning.map(|warning| warning.message);
+        let warnings = self.sender.sender_warnings.borrow();
+        let warning =
+            warnings.iter().find(|warning| tag_values.iter().any(|it| it.service == warning.service));
+        rejected.warning = warning.map(|warning| warning.message.clone());
         Ok((accepted, rejected))
     }
 

@@ -113,7 +113,7 @@ mod tests {
             next_ms: 3_000,
             sent_us: 1 << 48,
             time_us: 1 << 51,
-            sender_warning: None,
+            sender_warnings: vec![],
         };
         let reply = SyncResponse { body: Some(sync_response::Body::Heartbeat(reply)) };
         // gRPC adds a 5-byte prefix, and HTTP/2 a 9-byte frame header.

@@ -41,6 +41,8 @@ const COUNTERS_MAX: usize = 200_000;
 const RECURRENCE_MINUTES: u32 = 5;
 /// For how long an agent warns a sender after the last value that exceeded a limit.
 const OVERFLOW_MINUTES: u32 = 1;
+/// The services of one agent whose senders are warned. Every heartbeat's reply lists them.
+const OVERFLOWS_MAX: usize = 16;
 /// Slots for tracking rejected values (2 MiB). A value that finds no free slot tries again each time it is
 /// seen, so one in real use soon gets a slot, even next to a scanner that sends thousands of values per
 /// second.
@@ -138,8 +140,8 @@ struct Usage {
     /// When each rejected value was first seen. A value's hash picks its slot, which it keeps until it has
     /// had a chance to recur. Empty until the first rejection.
     rejected: Vec<u64>,
-    /// The latest of each agent, with its minute.
-    overflows: HashMap<u32, (u32, Overflow)>,
+    /// By agent, the latest of each service with its minute, the oldest first.
+    overflows: HashMap<u32, Vec<(u32, Overflow)>>,
 }
 
 #[derive(Default)]
@@ -171,7 +173,7 @@ impl Usage {
             return;
         }
         self.hour = minute / 60;
-        self.overflows.retain(|_, (at, _)| minute.abs_diff(*at) <= OVERFLOW_MINUTES);
+        self.overflows.retain(|_, all| all.iter().any(|(at, _)| minute.abs_diff(*at) <= OVERFLOW_MINUTES));
         self.counters.retain(|(_, _, scope), counter| {
             counter.used = scope.limit() - scope.limit() / REPEAT_DIVISOR;
             counter.has_rejected_recently(minute)
@@ -208,6 +210,15 @@ impl Usage {
                 counter.service.get_or_insert_with(|| truncated(name).into());
             }
         }
+    }
+
+    fn record_overflow(&mut self, agent_id: u32, overflow: Overflow, minute: u32) {
+        let all = self.overflows.entry(agent_id).or_default();
+        all.retain(|(_, known)| known.service != overflow.service);
+        if all.len() == OVERFLOWS_MAX {
+            all.remove(0);
+        }
+        all.push((minute, overflow));
     }
 
     /// Charges a recurring value, unless the agent has reached its limit of those.
@@ -259,10 +270,10 @@ impl Dictionary {
 
     /// What the third-party telemetry of an agent has just exceeded a limit with. The agent has responded to
     /// the sender by then, so it can only warn of that in later responses.
-    pub fn recent_overflow(&self, agent_id: u32, minute: u32) -> Option<Overflow> {
+    pub fn recent_overflows(&self, agent_id: u32, minute: u32) -> Vec<Overflow> {
         let usage = self.inner.cardinality.lock();
-        let (at, overflow) = usage.overflows.get(&agent_id)?;
-        (minute.abs_diff(*at) <= OVERFLOW_MINUTES).then(|| overflow.clone())
+        let all = usage.overflows.get(&agent_id).into_iter().flatten();
+        all.filter(|(at, _)| minute.abs_diff(*at) <= OVERFLOW_MINUTES).map(|(_, it)| it.clone()).collect()
     }
 
     /// The limits that were exceeded in the hour before `minute`, most rejections first.
@@ -306,7 +317,7 @@ impl LimitedDictionary<'_> {
         let mut usage = inner.cardinality.lock();
         usage.advance_to(minute);
         let mut capacities: HashMap<Kind, usize> = HashMap::new();
-        let (mut charged, mut overflow) = (Vec::new(), None);
+        let (mut charged, mut overflows) = (Vec::new(), HashMap::new());
         for uses in uses.chunk_by(|one, other| one.0 == other.0) {
             let (kind, name) = &mut wanted[uses[0].0];
             let (kind, shard) = (*kind, inner.shard(*kind));
@@ -327,17 +338,17 @@ impl LimitedDictionary<'_> {
             {
                 shard.overflowed.fetch_add(1, Ordering::Relaxed);
                 sources().for_each(|source| usage.record_rejection(agent_id, kind, source, minute));
-                if let Some(Source::Reported(service)) =
-                    sources().find(|it| matches!(it, Source::Reported(_)))
-                {
-                    overflow = Some((kind, *name, service));
+                for source in sources() {
+                    if let Source::Reported(service) = source {
+                        overflows.insert(service, (kind, *name));
+                    }
                 }
                 *name = OTHER;
             }
         }
-        if let Some((kind, value, service)) = overflow {
+        for (service, (kind, value)) in overflows {
             let (value, service) = (truncated(value).into_owned(), truncated(service).into_owned());
-            usage.overflows.insert(agent_id, (minute, Overflow { kind, value, service }));
+            usage.record_overflow(agent_id, Overflow { kind, value, service }, minute);
         }
         charged
     }

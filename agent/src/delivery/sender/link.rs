@@ -219,7 +219,7 @@ impl Sender {
                         let now = Instant::now();
                         link.session.record_activity(now);
                         servers.spread(message.spread_ms);
-                        self.state.sender_warning.send_replace(message.sender_warning);
+                        self.state.sender_warnings.send_replace(message.sender_warnings);
                         link.session.set_heartbeat_interval(message.next_ms, &self.config);
                         let pause = link.session.heartbeat(&self.config);
                         if pause != heartbeat.period() {

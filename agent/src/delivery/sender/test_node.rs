@@ -242,7 +242,7 @@ impl AgentService for Service {
                                 next_ms: peer.next_ms,
                                 sent_us,
                                 time_us: behavior.time_us(),
-                                sender_warning: None,
+                                sender_warnings: vec![],
                             }));
                         }
                     }

@@ -377,11 +377,12 @@ impl Control {
         self.send_updates();
         let agents = self.agents.streams.open();
         let time_us = clock::cluster_microseconds();
-        let overflow = self.agents.dictionary.recent_overflow(self.agent_id, clock::seconds() / 60);
-        let sender_warning =
-            overflow.map(|it| SenderWarning { message: it.to_string(), service: it.service });
+        let overflows = self.agents.dictionary.recent_overflows(self.agent_id, clock::seconds() / 60);
+        let warnings =
+            overflows.into_iter().map(|it| SenderWarning { message: it.to_string(), service: it.service });
         let (spread_ms, next_ms) = (spread_ms(agents), next_ms(agents));
-        let reply = HeartbeatReply { spread_ms, next_ms, sent_us, time_us, sender_warning };
+        let reply =
+            HeartbeatReply { spread_ms, next_ms, sent_us, time_us, sender_warnings: warnings.collect() };
         self.ready.push_back(Body::Heartbeat(reply));
         Ok(())
     }

@@ -175,6 +175,21 @@ fn counters_are_bounded() {
 }
 
 #[test]
+fn each_service_over_its_limit_has_a_warning_for_a_while() {
+    let dictionary = open(1_000_000);
+    for (service, count) in [("front", 1_001), ("cart", 10), ("search", 1_001), ("front", 1_002)] {
+        let endpoints = names(&format!("/{service}/"), count);
+        let values = Vec::from_iter(endpoints.iter().map(|endpoint| (KIND, endpoint.as_str(), service)));
+        dictionary.for_rows(1, 0).admit(&values).unwrap();
+    }
+    let warned = |agent_id, minute| {
+        Vec::from_iter(dictionary.recent_overflows(agent_id, minute).into_iter().map(|it| it.service))
+    };
+    assert_eq!(warned(1, 1), ["search", "front"]);
+    assert!(warned(1, 2).is_empty() && warned(2, 0).is_empty());
+}
+
+#[test]
 fn one_sender_names_a_large_fleet_beside_a_scanned_service() {
     let dictionary = open(1_000_000);
     let limited = dictionary.for_rows(1, 0);
