@@ -108,6 +108,8 @@ kernel_image() {
     tree=$(mktemp -d "$CACHE/kernels/image.XXXXXX")
     mkdir -p "$tree"/{bin,dev,etc,proc,root,sys,tmp,usr/bin,var/tmp}
     cp "$1" "$tree/bin/busybox"
+    # A compiler outside /usr has its runtime libraries where only this index finds them.
+    cp /etc/ld.so.cache "$tree/etc/"
     cp "$ROOT/tools/test/kernel-init" "$tree/init"
     chmod 755 "$tree/init" "$tree/bin/busybox"
     printf '%s\n' "${KERNEL_TESTS[@]}" >"$tree/etc/tests"
