@@ -31,6 +31,7 @@ use super::{
     metrics::reason as metrics_reason,
     sinks::{self, Route},
 };
+use crate::metadata::placement::string_hash;
 use crate::runtime::rows::BatchId;
 use crate::store::{Error, FenceCondition, FencingToken, Insert, Pushes};
 
@@ -236,7 +237,8 @@ impl<S: StoreAccess> Inserter<S> {
                 }
                 Err(error @ Error::Fenced(_)) => {
                     self.record_failure(&error, "an insert contains rows that another node has too");
-                    fenced_backoff.wait(&self.store).await;
+                    let delay = with_jitter(fenced_backoff.next_delay(), &query_id);
+                    self.store.sleep_until(self.store.instant() + delay).await;
                     self.claim(&mut work).await;
                     continue;
                 }
@@ -375,4 +377,9 @@ impl<S: StoreAccess> Inserter<S> {
         self.metrics.failed(self.index, reason);
         tracing::warn!(table = self.table.name, %error, "{what}, retrying");
     }
+}
+
+/// Adds up to a half. Two inserts that start together fence each other, and after equal delays would again.
+fn with_jitter(delay: Duration, query_id: &str) -> Duration {
+    delay + delay * (string_hash(0, query_id) % 500) as u32 / 1_000
 }
