@@ -360,6 +360,14 @@ fn postgresql_response_does_not_end_with_that_of_the_next_turn() {
     check_transfers(&POSTGRESQL, &[&[(0, 500)], &[(0, 0)]], &transfers);
 }
 
+#[test]
+fn mysql_response_does_not_end_with_the_error_of_a_missed_request() {
+    let request = (MYSQL.request)(2, 0).len();
+    let first = [(REST, Fate::Whole); 2];
+    let second = [(request, Fate::Whole), (REST, Fate::Lost), (300, Fate::Cut(5))];
+    check_transfers(&MYSQL, &[&[(0, 0)], &[(0, 1_000), (0, 0)]], &[&first[..], &second].concat());
+}
+
 /// Ten bytes from the middle of two frame headers are a valid DATA frame.
 #[test]
 fn http2_does_not_resume_at_data_of_an_unknown_stream() {
