@@ -371,8 +371,10 @@ pub(super) fn outcome_if_end(config: &Config, bytes: &[u8]) -> Option<Outcome> {
     let mut starts = bytes.len().saturating_sub(PACKET_BYTES_MAX)..bytes.len();
     let found = starts.find_map(|start| {
         let mut reader = Reader::at(bytes, start);
-        let (length, _sequence) = (reader.u24_le()?, reader.u8()?);
+        let (length, sequence) = (reader.u24_le()?, reader.u8()?);
         match Some(reader.rest()).filter(|body| body.len() == length as usize)? {
+            // Unless the numbers have just wrapped, this is the reply to a command that was not captured.
+            [0xff, _, _, b'#', ..] | [0, _, _, _, _, ..] if sequence == 1 => Some(Outcome::UNKNOWN),
             [0xff, rest @ ..] if rest.get(2) == Some(&b'#') => Some(failure(config, rest)),
             [0 | 0xfe, _, _, _, _, ..] => Some(Outcome::NORMAL),
             _ => None,
