@@ -32,9 +32,14 @@ async fn top_and_traces_show_ingested_requests() {
         acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
     }
 
-    let top = node.page("/v1/top?seconds=600").await;
-    let service = &top.body["services"][0];
-    assert!(service["protocol"] == "HTTP" && service["requests"] == 50 && service["errors"] == 5, "{top:?}");
+    // Their minute may be closed. Then the answer is provisional until the job has computed it again.
+    let top = eventually("the requests to be counted", async || {
+        let body = node.page("/v1/top?seconds=600").await.body;
+        if body["services"] == json!([]) { Err(body) } else { Ok(body) }
+    })
+    .await;
+    let service = &top["services"][0];
+    assert!(service["protocol"] == "HTTP" && service["requests"] == 50 && service["errors"] == 5, "{top}");
     for seconds in ["0", "3601", "soon"] {
         assert_eq!(node.page(&format!("/v1/top?seconds={seconds}")).await.status, 400, "{seconds}");
     }

@@ -130,7 +130,9 @@ impl Node {
     pub(crate) async fn page(&self, path: &str) -> ApiResponse {
         let response = self.http.get(format!("{}{path}", self.url)).send().await.unwrap();
         let status = response.status().as_u16();
-        ApiResponse { status, body: response.json().await.unwrap() }
+        let text = response.text().await.unwrap();
+        let body = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{path}: {status} {text}"));
+        ApiResponse { status, body }
     }
 
     /// The result of one check of `doctor`.
