@@ -83,9 +83,10 @@ pub struct Config {
 }
 
 /// Admits queries and runs their statements. Clones share the same limits.
+#[derive(Clone)]
 pub struct Querier<S> {
     mailbox: Mailbox<Msg>,
-    source: Arc<S>,
+    source: S,
     config: Config,
     admission: Arc<Admission>,
     shared: Arc<cells::Shared>,
@@ -98,25 +99,6 @@ pub struct Querier<S> {
     /// What the results since [`Querier::recording`] are subject to.
     freshness: Arc<Mutex<Freshness>>,
     started: Instant,
-}
-
-impl<S> Clone for Querier<S> {
-    fn clone(&self) -> Self {
-        Self {
-            mailbox: self.mailbox.clone(),
-            source: Arc::clone(&self.source),
-            config: self.config.clone(),
-            admission: Arc::clone(&self.admission),
-            shared: Arc::clone(&self.shared),
-            ticket: Arc::clone(&self.ticket),
-            deadline: self.deadline,
-            demand: self.demand.clone(),
-            workload: self.workload,
-            missing: self.missing.clone(),
-            freshness: Arc::clone(&self.freshness),
-            started: self.started,
-        }
-    }
 }
 
 impl<S: QueryBackend> Querier<S> {
@@ -136,7 +118,7 @@ impl<S: QueryBackend> Querier<S> {
     ) -> anyhow::Result<Self> {
         let querier = Self {
             mailbox: Mailbox::default(),
-            source: Arc::new(source),
+            source,
             admission: Arc::new(Admission::new(&config)),
             shared: Arc::new(cells::Shared::new(config.cache_bytes)),
             ticket: Ticket::new(0, Principal::system()),
@@ -149,7 +131,7 @@ impl<S: QueryBackend> Querier<S> {
             started: Instant::now(),
         };
         let scheduler = Scheduler {
-            source: Arc::clone(&querier.source),
+            source: querier.source.clone(),
             admission: Arc::clone(&querier.admission),
             demand: querier.demand.clone(),
             flush_names,
@@ -265,13 +247,7 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     fn record_freshness(&self, statement: &Statement) {
-        let mut freshness = Freshness {
-            seconds: statement.seconds.clone(),
-            retained: statement.retained.clone(),
-            ..statement.freshness.clone().unwrap_or_default()
-        };
-        freshness.warnings.extend(statement.dropped.clone());
-        lock(&self.freshness).merge(freshness);
+        lock(&self.freshness).merge(statement.freshness.clone());
     }
 
     fn pools(&self) -> &Pools {
@@ -325,30 +301,20 @@ impl<S: QueryBackend> Querier<S> {
     async fn start_statement(&self, statement: &Statement, format: &str) -> Result<Body, Error> {
         self.record_freshness(statement);
         self.validate(&statement.regexes).await?;
-        self.submit_as(&statement.sql, &statement.limits, format)
+        self.submit(&statement.sql, &statement.limits, format)
     }
 
     async fn validate(&self, regexes: &Regexes) -> Result<(), Error> {
         let Some(probe) = regexes.probe() else { return Ok(()) };
-        let mut body = self.submit(&probe, &Limits { rows: 1 })?;
-        loop {
-            match body.next().await {
-                Ok(Some(_)) => {}
-                Ok(None) => return Ok(()),
-                Err(Error::Store(message)) => {
-                    return Err(regexes.explain(&message).map_or(Error::Store(message), Error::Refused));
-                }
-                Err(error) => return Err(error),
-            }
-        }
+        let body = self.submit(&probe, &Limits { rows: 1 }, rows::FORMAT)?;
+        body.collect(RESULT_BYTES_MAX).await.map(drop).map_err(|error| match error {
+            Error::Store(message) => regexes.explain(&message).map_or(Error::Store(message), Error::Refused),
+            other => other,
+        })
     }
 
     /// Hands a statement to the actor.
-    fn submit(&self, sql: &str, limits: &Limits) -> Result<Body, Error> {
-        self.submit_as(sql, limits, rows::FORMAT)
-    }
-
-    fn submit_as(&self, sql: &str, limits: &Limits, format: &str) -> Result<Body, Error> {
+    fn submit(&self, sql: &str, limits: &Limits, format: &str) -> Result<Body, Error> {
         let (sql, settings) = (format!("{sql} FORMAT {format}"), self.settings(limits));
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         // The timeout includes queueing and reading time, so a slow reader cannot hold a slot forever.

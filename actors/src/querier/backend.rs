@@ -9,8 +9,8 @@ use metaflow_query::StoreView;
 use super::Error;
 use crate::store::{self, Store, regions::MissingShards};
 
-/// A backend that runs read-only statements.
-pub trait QueryBackend: Send + Sync + 'static {
+/// A backend that runs read-only statements. Clones share its state.
+pub trait QueryBackend: Clone + Send + Sync + 'static {
     /// Runs `sql` with these settings and streams the response body. Dropping the stream cancels the query.
     /// Regions that the result lacks are added to `missing` before the body starts.
     fn select<'a>(

@@ -98,13 +98,7 @@ impl FlameGraph {
         let mut times = vec![FunctionTime::default(); self.functions.len()];
         for node in &self.nodes {
             times[node.function].self_time += node.self_time;
-            let mut above = node.parent;
-            let mut is_outermost = true;
-            while let Some(at) = above {
-                is_outermost &= self.nodes[at].function != node.function;
-                above = self.nodes[at].parent;
-            }
-            if is_outermost {
+            if self.stack(node).skip(1).all(|caller| caller != node.function) {
                 times[node.function].total += node.total;
             }
         }
@@ -115,16 +109,17 @@ impl FlameGraph {
     pub fn folded(&self) -> String {
         let mut out = String::new();
         for node in self.nodes.iter().filter(|node| node.self_time > 0 && node.parent.is_some()) {
-            let mut path = vec![node.function];
-            let mut above = node.parent;
-            while let Some(at) = above {
-                path.push(self.nodes[at].function);
-                above = self.nodes[at].parent;
-            }
-            let names: Vec<&str> = path.iter().rev().map(|at| self.functions[*at].as_str()).collect();
+            let mut names =
+                Vec::from_iter(self.stack(node).map(|function| self.functions[function].as_str()));
+            names.reverse();
             out.push_str(&format!("{} {}\n", names.join(";"), node.self_time));
         }
         out
+    }
+
+    /// The functions from a node's up to the root's.
+    fn stack<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = usize> {
+        std::iter::successors(Some(node), |node| Some(&self.nodes[node.parent?])).map(|node| node.function)
     }
 }
 

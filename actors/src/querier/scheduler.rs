@@ -29,8 +29,9 @@ pub(super) enum Msg {
     Run(Query),
 }
 
+#[derive(Clone)]
 pub(super) struct Scheduler<S> {
-    pub(super) source: Arc<S>,
+    pub(super) source: S,
     pub(super) admission: Arc<Admission>,
     pub(super) demand: Demand,
     pub(super) flush_names: BeforeInsert,
@@ -83,18 +84,6 @@ impl State {
 pub(super) fn tables_of(sql: &str) -> impl Fn(u32) -> bool + use<> {
     let read = Vec::from_iter(TABLES.iter().filter(|it| sql.contains(&table_name(it))).map(|it| it.number));
     move |number| read.contains(&number)
-}
-
-impl<S> Clone for Scheduler<S> {
-    fn clone(&self) -> Self {
-        Self {
-            source: Arc::clone(&self.source),
-            admission: Arc::clone(&self.admission),
-            demand: self.demand.clone(),
-            flush_names: Arc::clone(&self.flush_names),
-            timeout: self.timeout,
-        }
-    }
 }
 
 impl<S: QueryBackend> Scheduler<S> {

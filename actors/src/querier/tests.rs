@@ -23,7 +23,7 @@ struct FakeBackend {
     latency: Mutex<Option<Duration>>,
 }
 
-impl QueryBackend for FakeBackend {
+impl QueryBackend for Arc<FakeBackend> {
     fn select<'a>(
         &'a self,
         sql: &'a str,
@@ -51,7 +51,7 @@ impl QueryBackend for FakeBackend {
     }
 }
 
-impl Querier<FakeBackend> {
+impl Querier<Arc<FakeBackend>> {
     async fn all_rows(&self, sql: &str) -> Result<Vec<Value>, Error> {
         self.query(sql, &NOW).await?.collect().await
     }
@@ -62,7 +62,7 @@ const SQL: &str = "SELECT ip_1, Sum(request) AS requests FROM application_map GR
 const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\
     [\"caf\xc3\xa9\", 18446744073709551615]\n[\"\xff\", 0]\n[null, 0]\n";
 
-async fn querier(response: Option<Result<&'static [u8], u32>>) -> Querier<FakeBackend> {
+async fn querier(response: Option<Result<&'static [u8], u32>>) -> Querier<Arc<FakeBackend>> {
     let config = Config {
         running_max: 1,
         waiting_max: 1,
@@ -72,7 +72,9 @@ async fn querier(response: Option<Result<&'static [u8], u32>>) -> Querier<FakeBa
         cache_bytes: 0,
     };
     let supervisor = Supervisor::start().await.unwrap();
-    Querier::start(&supervisor, FakeBackend { response, ..FakeBackend::default() }, config).await.unwrap()
+    Querier::start(&supervisor, Arc::new(FakeBackend { response, ..FakeBackend::default() }), config)
+        .await
+        .unwrap()
 }
 
 async fn until(what: &str, condition: &dyn Fn() -> bool) {
@@ -138,7 +140,7 @@ async fn the_slot_is_free_before_the_last_reader_sees_the_end() {
 }
 
 /// A querier whose store hangs, as does the flush of names, which notifies. Requests are overdue.
-async fn with_buffered_requests() -> (Querier<FakeBackend>, Arc<Notify>) {
+async fn with_buffered_requests() -> (Querier<Arc<FakeBackend>>, Arc<Notify>) {
     let (demand, flushing) = (Demand::default(), Arc::new(Notify::new()));
     let since = std::time::Instant::now().checked_sub(Duration::from_secs(10));
     demand.set_writer(L7_FLOW_LOG.number, TableState { unread_since: since, ..TableState::default() });
@@ -148,8 +150,13 @@ async fn with_buffered_requests() -> (Querier<FakeBackend>, Arc<Notify>) {
         Box::pin(std::future::pending())
     });
     let (supervisor, config) = (Supervisor::start().await.unwrap(), querier(None).await.config);
-    let querier =
-        Querier::start_with_demand(&supervisor, FakeBackend::default(), config, demand, flush_names);
+    let querier = Querier::start_with_demand(
+        &supervisor,
+        Arc::new(FakeBackend::default()),
+        config,
+        demand,
+        flush_names,
+    );
     (querier.await.unwrap(), flushing)
 }
 
@@ -180,7 +187,7 @@ async fn new_names_are_stored_before_a_lookup_while_their_rows_stay_buffered() {
 async fn a_statement_does_not_wait_in_the_queue_of_another_principal() {
     let mut querier = querier(Some(Ok(BODY))).await;
     querier.config.running_max = 2;
-    let backend = FakeBackend { response: Some(Ok(BODY)), ..FakeBackend::default() };
+    let backend = Arc::new(FakeBackend { response: Some(Ok(BODY)), ..FakeBackend::default() });
     let querier = Querier::start(&Supervisor::start().await.unwrap(), backend, querier.config).await.unwrap();
     let [greedy, modest] = ["greedy", "modest"].map(|name| querier.admit(Principal::token(name), ""));
     let [_unread, queued] = ["a", "b"].map(|sql| greedy.submit(sql, &LIMITS).unwrap());

@@ -188,22 +188,12 @@ impl<S: QueryBackend> Search<'_, S> {
         let ids = names::ids(rows);
         let mut found = Names::default();
         for statement in Names::key_statements(&ids) {
-            self.querier
-                .run(statement)
-                .await?
-                .collect()
-                .await?
-                .into_iter()
-                .for_each(|row| found.add_key(row));
+            let keys = self.querier.run(statement).await?.collect().await?;
+            keys.into_iter().for_each(|row| found.add_key(row));
         }
         for statement in found.resource_statements() {
-            self.querier
-                .run(statement)
-                .await?
-                .collect()
-                .await?
-                .into_iter()
-                .for_each(|row| found.add_resource(row));
+            let resources = self.querier.run(statement).await?.collect().await?;
+            resources.into_iter().for_each(|row| found.add_resource(row));
         }
         names::fill(rows, &ids.into_iter().map(|id| (id, found.get(id).to_owned())).collect());
         Ok(())

@@ -101,7 +101,7 @@ async fn a_steady_rate_is_the_same_up_to_now_and_in_the_first_and_the_last_bucke
             let statement = kit::statement(&store, &query, now).await;
             let rows = store.rows(&statement.sql).await.unwrap();
             assert!(!rows.is_empty() && rows.iter().all(|row| row[0] == "10"), "{query}: {rows:?}");
-            assert_eq!(statement.freshness.unwrap().counted_until, Some(NEW_YEAR - 20), "{query}");
+            assert_eq!(statement.freshness.counted_until, Some(NEW_YEAR - 20), "{query}");
         }
     }
     engine.stop().await;

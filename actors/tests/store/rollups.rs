@@ -159,11 +159,11 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
     assert_eq!(query_result(&store, all).await, [["18514"]]);
     let behind = compiled(all, Some(Progress { minutes_until: START + 600, ..Progress::default() }));
     assert_eq!(cell(&store, &behind.sql).await, "18514");
-    assert!(behind.freshness.unwrap().lag.unwrap().contains("behind"));
+    assert!(behind.freshness.lag.unwrap().contains("behind"));
     // Nor does a job that has stopped count late rows for earlier minutes.
     let earlier = format!("{all} WHERE time >= {START} AND time < {START} + 300");
     let earlier = compiled(&earlier, Some(Progress { minutes_until: START + 600, ..Progress::default() }));
-    assert!(earlier.freshness.unwrap().late.unwrap().contains("the rollups only reach"));
+    assert!(earlier.freshness.late.unwrap().contains("the rollups only reach"));
     engine.stop().await;
 }
 

@@ -96,30 +96,17 @@ pub(crate) fn clip(text: &str) -> String {
 
 /// A hint that suggests the known name closest to `name`, or `otherwise` if none is close.
 pub(crate) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>, otherwise: &str) -> String {
-    let name: Vec<char> = name.to_lowercase().chars().take(64).collect();
+    let name: String = name.to_lowercase().chars().take(64).collect();
     let best = known
-        .map(|candidate| (distance(&name, &candidate.to_lowercase()), candidate))
+        .map(|candidate| (strsim::levenshtein(&name, &candidate.to_lowercase()), candidate))
         .min_by_key(|(distance, _)| *distance);
     match best {
         // At most a third of the characters may differ; beyond that it is a different word.
-        Some((distance, candidate)) if distance * 3 <= name.len() => format!("did you mean {candidate}?"),
+        Some((distance, candidate)) if distance * 3 <= name.chars().count() => {
+            format!("did you mean {candidate}?")
+        }
         _ => otherwise.to_owned(),
     }
-}
-
-/// Levenshtein distance.
-fn distance(left: &[char], right: &str) -> usize {
-    let mut row: Vec<usize> = (0..=left.len()).collect();
-    for (at, letter) in right.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = at + 1;
-        for (column, own) in left.iter().enumerate() {
-            let replaced = diagonal + usize::from(*own != letter);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[left.len()]
 }
 
 #[cfg(test)]

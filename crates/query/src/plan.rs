@@ -212,7 +212,7 @@ fn record_range(plan: &Plan, range: Range, clock: &Clock, budget: &Budget) {
     if plan.registry.parts.is_empty() || Rollup::of(plan.table).is_none() {
         range.record_drops(plan.table, &range.rows(1), clock, budget);
     }
-    budget.record_seconds(range.rows(1));
+    budget.freshness().merge(Freshness { seconds: Some(range.rows(1)), ..Freshness::default() });
 }
 
 /// Notes on the rows at the start of a range that have expired. If other tags would have given more, the
@@ -226,7 +226,7 @@ fn expiry_notes(
 ) -> Vec<String> {
     let is_raw = plan.registry.parts.is_empty();
     if is_raw && let Some(warning) = range.raw_minutes_warning(plan.table, clock) {
-        budget.record_freshness(Freshness { warnings: [warning].into(), ..Freshness::default() });
+        budget.freshness().warnings.insert(warning);
         return vec![];
     }
     if is_interval_named && parts::reads_older_hours(plan, range, clock) {
@@ -331,17 +331,15 @@ impl<'a> Planner<'a> {
         let Columns { registry, needs, .. } = &mut self.columns;
         let mut counts = StoredCounts { context, registry, end };
         if context.preferred.is_some() && Rollup::of(context.table).is_some() || counts.suffice() {
-            let mut terms = vec![];
-            filters.iter().for_each(|filter| range::other_terms(filter, context.clock, &mut terms));
+            let terms = filters.iter().flat_map(|filter| filter.terms());
+            let terms = terms.filter(|term| !range::is_bound(term, context.clock));
             // These are compiled for the second time, and must not be charged twice.
             let budget = context.budget.uncharged();
             let mut scope = filter::Scope { budget: &budget, ..context.scope() };
-            let terms = terms.into_iter().map(|term| scope.condition(term)).collect::<Result<Vec<_>, _>>()?;
+            let terms = terms.map(|term| scope.condition(term)).collect::<Result<Vec<_>, _>>()?;
             // A part's filter is in a subquery, where `arrayJoin` would not share its rows with the keys'.
-            let mut repeats_rows = false;
-            for term in &terms {
-                term.walk(&mut |part| repeats_rows |= matches!(part, Sql::Call("arrayJoin", _)));
-            }
+            let repeats_rows =
+                terms.iter().any(|term| term.contains(|it| matches!(it, Sql::Call("arrayJoin", _))));
             if !repeats_rows && (counts.read(&terms) || Rollups { context, registry, needs }.read(&terms)) {
                 return Ok(None);
             }

@@ -11,7 +11,6 @@ pub(crate) mod listing;
 mod lookups;
 pub(crate) mod other_side;
 pub(crate) mod parts;
-
 mod regexes;
 mod registry;
 pub(crate) mod select;
@@ -19,10 +18,10 @@ mod series;
 #[cfg(test)]
 mod tests;
 
-use std::fmt::Write as _;
+use std::sync::LazyLock;
 
-use metaflow_counting::{rules, sql::table_name};
-use metaflow_schema::{Table, epochs::UsedSince};
+use metaflow_counting::rules;
+use metaflow_schema::epochs::UsedSince;
 
 pub(crate) use lookups::{
     Lookup, attribute_text, dictionary_entries, has_attributes, has_name, id_set, json_text, matches_name,
@@ -184,43 +183,30 @@ impl Sql {
         keys
     }
 
+    /// Whether one of the nodes that [`Self::walk`] visits passes a test.
+    pub(crate) fn contains(&self, test: impl Fn(&Self) -> bool) -> bool {
+        let mut is_found = false;
+        self.walk(&mut |part| is_found |= test(part));
+        is_found
+    }
+
     pub(crate) fn has_aggregate(&self) -> bool {
-        let mut found = false;
-        self.walk(&mut |part| found |= matches!(part, Self::Aggregate(_) | Self::AggregateOfGroups(_)));
-        found
+        self.contains(|part| matches!(part, Self::Aggregate(_) | Self::AggregateOfGroups(_)))
     }
 
     /// The memory of the tree in nodes. A string counts as the nodes that would fit into its bytes.
     pub(crate) fn weight(&self) -> usize {
-        let sum = |parts: &[Self]| parts.iter().map(Self::weight).sum::<usize>();
         let string = |text: &str| text.len() / size_of::<Self>();
-        1 + match self {
-            Self::Call(_, parts) | Self::Infix(_, parts) | Self::Tuple(parts) | Self::Array(parts) => {
-                sum(parts)
-            }
-            Self::AggregateOfGroups(aggregate) => sum(&aggregate.arguments),
-            Self::Lookup(lookup) => {
-                lookup.kind.weight() + lookup.id.weight() + lookup.attribute.as_deref().map_or(0, string)
-            }
-            Self::Not(inner) | Self::Stored(inner) | Self::Lambda(_, inner) => inner.weight(),
-            Self::In(subject, list) => subject.weight() + sum(list),
-            Self::InDictionary { subject, ids } => subject.weight() + string(ids),
-            Self::AttributeOfRow { kind, id, is_kind, value, since: _ } => {
-                kind.weight() + id.weight() + is_kind.weight() + value.weight()
-            }
-            Self::Text(text) | Self::Rendered(text) => string(text),
-            Self::Column(_)
-            | Self::Constant(_)
-            | Self::Computed(_)
-            | Self::Side
-            | Self::Counts(_)
-            | Self::Key(_)
-            | Self::Aggregate(_)
-            | Self::GroupTotal(_)
-            | Self::Variable(_)
-            | Self::Integer(_)
-            | Self::Float(_) => 0,
-        }
+        let unvisited = |part: &Self| match part {
+            Self::AggregateOfGroups(aggregate) => aggregate.arguments.iter().map(Self::weight).sum::<usize>(),
+            Self::Lookup(lookup) => lookup.attribute.as_deref().map_or(0, string),
+            Self::AttributeOfRow { is_kind, value, .. } => is_kind.weight() + value.weight(),
+            Self::InDictionary { ids: text, .. } | Self::Text(text) | Self::Rendered(text) => string(text),
+            _ => 0,
+        };
+        let mut nodes = 0;
+        self.walk(&mut |part| nodes += 1 + unvisited(part));
+        nodes
     }
 
     /// Replaces each `old` among the operands of functions and operators.
@@ -274,198 +260,172 @@ impl Sql {
     }
 }
 
-/// Renders SQL.
+/// Renders the expressions of one layer of a statement.
+#[derive(Clone, Copy)]
 struct Writer<'a> {
     registry: &'a Registry,
     layer: Layer,
-    out: String,
 }
 
-impl<'a> Writer<'a> {
-    fn new(registry: &'a Registry, layer: Layer) -> Self {
-        Self { registry, layer, out: String::with_capacity(1024) }
+impl Writer<'_> {
+    /// For expressions that refer to nothing in a [`Registry`].
+    fn plain() -> Self {
+        static EMPTY: LazyLock<Registry> = LazyLock::new(Registry::default);
+        EMPTY.writer(Layer::Rows)
     }
 
-    fn raw(&mut self, text: &'static str) {
-        self.out.push_str(text);
+    fn sql(self, sql: &Sql) -> String {
+        let mut out = String::new();
+        self.write(&mut out, sql);
+        out
     }
 
-    /// Writes an alias such as `k0`, `a1` or `c2`.
-    fn alias(&mut self, prefix: char, number: usize) {
-        write!(self.out, "{prefix}{number}").expect("writing to a string cannot fail");
+    fn each(self, parts: &[Sql]) -> impl Iterator<Item = String> {
+        parts.iter().map(move |part| self.sql(part))
     }
 
-    fn number(&mut self, number: impl std::fmt::Display) {
-        write!(self.out, "{number}").expect("writing to a string cannot fail");
+    /// A keyword and a list, or nothing if the list is empty.
+    fn clause(self, keyword: &'static str, parts: &[Sql]) -> String {
+        clause(keyword, self.each(parts))
     }
 
-    fn table(&mut self, table: &'static Table) {
-        self.out.push_str(&table_name(table));
-    }
-
-    fn column(&mut self, name: &'static str) {
-        let named = self.registry.peers.as_ref().and_then(|peers| peers.column(name));
-        self.out.push_str(named.as_deref().unwrap_or(name));
-    }
-
-    fn list(&mut self, parts: &[Sql]) {
-        for (at, part) in parts.iter().enumerate() {
-            if at > 0 {
-                self.raw(", ");
-            }
-            self.sql(part);
-        }
-    }
-
-    fn sql(&mut self, sql: &Sql) {
+    fn write(self, out: &mut String, sql: &Sql) {
         // Keys and aggregates are written out at each use, so the text can be far larger than the tree. The
         // statement is rejected for its length afterwards.
-        if self.out.len() > STATEMENT_BYTES_MAX {
+        if out.len() > STATEMENT_BYTES_MAX {
             return;
         }
         if let Some(input) = self.registry.inputs.iter().position(|input| input == sql) {
-            return self.alias('i', input);
+            return out.push_str(&alias('i', input));
         }
         match sql {
-            Sql::Column(name) => self.column(name),
-            Sql::Variable(name) => self.raw(name),
-            Sql::Stored(inner) => self.out.push_str(&text(inner)),
-            Sql::Rendered(text) => self.out.push_str(text),
-            Sql::Constant(number) => self.alias('s', *number),
-            Sql::Computed(expression) => {
-                self.raw("(");
-                self.raw(expression);
-                self.raw(")");
+            Sql::Column(name) => {
+                let named = self.registry.peers.as_ref().and_then(|peers| peers.column(name));
+                out.push_str(named.as_deref().unwrap_or(name));
             }
-            Sql::Key(number) => match self.layer {
-                Layer::Outer | Layer::Groups => self.alias('k', *number),
-                Layer::Rows => self.sql(&self.registry.keys[*number]),
-            },
-            Sql::Aggregate(number) => self.aggregate(*number),
-            Sql::AggregateOfGroups(aggregate) => self.aggregate_call(aggregate, ""),
-            Sql::GroupTotal(number) => self.alias('a', *number),
-            Sql::Lookup(lookup) => self.lookup(lookup),
-            Sql::Text(text) => self.literal(text),
-            Sql::Integer(number) => self.number(number),
+            Sql::Variable(name) => out.push_str(name),
+            Sql::Stored(inner) => Self::plain().write(out, inner),
+            Sql::Rendered(text) => out.push_str(text),
+            Sql::Constant(number) => out.push_str(&alias('s', *number)),
+            Sql::Computed(expression) => out.extend(["(", *expression, ")"]),
+            Sql::Key(number) if self.layer == Layer::Rows => self.write(out, &self.registry.keys[*number]),
+            Sql::Key(number) => out.push_str(&alias('k', *number)),
+            Sql::Aggregate(number) => out.push_str(&self.aggregate(*number)),
+            Sql::AggregateOfGroups(aggregate) => out.push_str(&self.aggregate_call(aggregate, "")),
+            Sql::GroupTotal(number) => out.push_str(&alias('a', *number)),
+            Sql::Lookup(lookup) => out.push_str(&self.lookup(lookup)),
+            Sql::Text(text) => out.push_str(&literal(text)),
+            Sql::Integer(number) => out.push_str(&number.to_string()),
             // `{:?}` keeps the decimal point or exponent, so that ClickHouse parses it as a float.
-            Sql::Float(number) => self.number(format_args!("{number:?}")),
+            Sql::Float(number) => out.push_str(&format!("{number:?}")),
             Sql::Call(function, arguments) => {
-                self.raw(function);
-                self.bracketed("(", arguments, ")");
+                out.push_str(function);
+                self.write_list(out, ["(", ", ", ")"], arguments);
             }
-            Sql::Infix(operator, operands) => self.infix(operator, operands),
-            Sql::Not(inner) if matches!(**inner, Sql::Infix(..)) => {
-                self.raw("NOT ");
-                self.sql(inner);
+            Sql::Infix(operator, operands) => {
+                self.write_list(out, ["(", &format!(" {operator} "), ")"], operands);
             }
             Sql::Not(inner) => {
-                self.raw("NOT (");
-                self.sql(inner);
-                self.raw(")");
+                let form =
+                    if matches!(**inner, Sql::Infix(..)) { ["NOT ", "", ""] } else { ["NOT (", "", ")"] };
+                self.write_list(out, form, std::slice::from_ref(&**inner));
             }
             Sql::In(subject, list) => {
-                self.sql(subject);
-                self.bracketed(" IN (", list, ")");
+                self.write(out, subject);
+                self.write_list(out, [" IN (", ", ", ")"], list);
             }
             Sql::InDictionary { subject, ids } => {
-                self.sql(subject);
-                self.raw(" IN (");
-                self.out.push_str(ids);
-                self.raw(")");
+                self.write(out, subject);
+                out.extend([" IN (", ids.as_str(), ")"]);
             }
             Sql::AttributeOfRow { kind, id, is_kind, value, since } => {
-                self.attribute_of_row(kind, id, is_kind, value, *since);
+                out.push_str(&self.attribute_of_row(kind, id, is_kind, value, *since));
             }
-            Sql::Side => self.out.push_str(&rules::side()),
-            Sql::Counts(counting) => self.counts(counting),
-            Sql::Tuple(parts) => self.bracketed("(", parts, ")"),
-            Sql::Array(parts) => self.bracketed("[", parts, "]"),
-            Sql::Lambda(variables, body) => self.lambda(variables, body),
+            Sql::Side => out.push_str(&rules::side()),
+            Sql::Counts(counting) => out.push_str(&self.counts(counting)),
+            Sql::Tuple(parts) => self.write_list(out, ["(", ", ", ")"], parts),
+            Sql::Array(parts) => self.write_list(out, ["[", ", ", "]"], parts),
+            Sql::Lambda(variables, body) => {
+                out.extend(["(", variables.join(", ").as_str(), ") -> "]);
+                self.write(out, body);
+            }
         }
     }
 
-    fn lambda(&mut self, variables: &[&'static str], body: &Sql) {
-        self.raw("(");
-        for (at, variable) in variables.iter().enumerate() {
-            self.raw(if at > 0 { ", " } else { "" });
-            self.raw(variable);
+    fn write_list(self, out: &mut String, [open, separator, close]: [&str; 3], parts: &[Sql]) {
+        out.push_str(open);
+        for (at, part) in parts.iter().enumerate() {
+            out.push_str(if at > 0 { separator } else { "" });
+            self.write(out, part);
         }
-        self.raw(") -> ");
-        self.sql(body);
+        out.push_str(close);
     }
 
-    /// Writes a partial aggregate for the outer query to merge: a sum, a maximum or an intermediate state.
-    fn partial(&mut self, number: usize) {
+    /// A partial aggregate for the outer query to merge: a sum, a maximum or an intermediate state.
+    fn partial(self, number: usize) -> String {
         let aggregate = &self.registry.aggregates[number];
-        self.aggregate_call(aggregate, if aggregate.total().is_some() { "" } else { "State" });
+        self.aggregate_call(aggregate, if aggregate.total().is_some() { "" } else { "State" })
     }
 
-    fn aggregate(&mut self, number: usize) {
+    fn aggregate(self, number: usize) -> String {
         let aggregate = &self.registry.aggregates[number];
-        match self.layer {
-            Layer::Rows => return self.aggregate_call(aggregate, ""),
-            Layer::Groups => return self.alias('a', number),
-            Layer::Outer => {}
+        match (self.layer, aggregate.total()) {
+            (Layer::Rows, _) => self.aggregate_call(aggregate, ""),
+            (Layer::Groups, _) => alias('a', number),
+            (Layer::Outer, Some(total)) => format!("{total}(a{number})"),
+            (Layer::Outer, None) => format!("{}(a{number})", self.function(aggregate, "Merge")),
         }
-        match aggregate.total() {
-            Some(total) => self.raw(total.function()),
-            None => {
-                self.raw(aggregate.function);
-                self.raw(aggregate.combinators);
-                self.raw("Merge");
-                if !aggregate.parameters.is_empty() {
-                    self.bracketed("(", &aggregate.parameters, ")");
-                }
-            }
-        }
-        self.raw("(");
-        self.alias('a', number);
-        self.raw(")");
     }
 
-    fn aggregate_call(&mut self, aggregate: &Aggregate, suffix: &'static str) {
-        self.raw(aggregate.function);
-        self.raw(aggregate.combinators);
-        self.raw(suffix);
-        if !aggregate.parameters.is_empty() {
-            self.bracketed("(", &aggregate.parameters, ")");
-        }
-        self.bracketed("(", &aggregate.arguments, ")");
+    fn aggregate_call(self, aggregate: &Aggregate, suffix: &'static str) -> String {
+        format!("{}({})", self.function(aggregate, suffix), commas(self.each(&aggregate.arguments)))
     }
 
-    fn infix(&mut self, operator: &'static str, operands: &[Sql]) {
-        self.raw("(");
-        for (at, operand) in operands.iter().enumerate() {
-            if at > 0 {
-                self.raw(" ");
-                self.raw(operator);
-                self.raw(" ");
-            }
-            self.sql(operand);
-        }
-        self.raw(")");
+    /// What precedes an aggregate's arguments.
+    fn function(self, aggregate: &Aggregate, suffix: &'static str) -> String {
+        let Aggregate { function, combinators, parameters, arguments: _ } = aggregate;
+        let name = format!("{function}{combinators}{suffix}");
+        if parameters.is_empty() { name } else { format!("{name}({})", commas(self.each(parameters))) }
     }
+}
 
-    fn bracketed(&mut self, open: &'static str, parts: &[Sql], close: &'static str) {
-        self.raw(open);
-        self.list(parts);
-        self.raw(close);
-    }
+/// `?` is also escaped, because clients treat it as a bind placeholder.
+fn literal(text: &str) -> String {
+    let escaped = text.replace('\\', r"\\").replace('\'', r"\'").replace('?', r"\x3F").replace('\0', r"\0");
+    format!("'{escaped}'")
+}
 
-    /// Writes a string literal. `?` is also escaped, because clients treat it as a bind placeholder.
-    fn literal(&mut self, text: &str) {
-        self.out.push('\'');
-        for letter in text.chars() {
-            match letter {
-                '\\' => self.out.push_str("\\\\"),
-                '\'' => self.out.push_str("\\'"),
-                '?' => self.out.push_str("\\x3F"),
-                '\0' => self.out.push_str("\\0"),
-                letter => self.out.push(letter),
-            }
+/// An alias such as `k0`, `a1` or `c2`.
+fn alias(prefix: char, number: usize) -> String {
+    format!("{prefix}{number}")
+}
+
+/// The first aliases with a prefix.
+fn aliases(prefix: char, count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(move |number| alias(prefix, number))
+}
+
+/// Gives each value one of those aliases.
+fn aliased(prefix: char, values: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
+    values.enumerate().map(move |(number, value)| format!("{value} AS {prefix}{number}"))
+}
+
+/// Like [`Writer::write`], it stops once the statement is too long.
+fn commas(parts: impl Iterator<Item = String>) -> String {
+    let mut out = String::new();
+    for (at, part) in parts.enumerate() {
+        out.extend([if at > 0 { ", " } else { "" }, part.as_str()]);
+        if out.len() > STATEMENT_BYTES_MAX {
+            break;
         }
-        self.out.push('\'');
     }
+    out
+}
+
+/// A keyword and a list, or nothing if the list is empty.
+fn clause(keyword: &'static str, parts: impl Iterator<Item = String>) -> String {
+    let list = commas(parts);
+    if list.is_empty() { list } else { format!("{keyword}{list}") }
 }
 
 /// If the term is a long list of 64-bit IDs, the same with one string literal. ClickHouse analyzes that in a
@@ -487,18 +447,11 @@ pub(crate) fn packed_ids(term: Sql) -> Sql {
 
 /// Renders an expression on the stored columns.
 pub(crate) fn text(sql: &Sql) -> String {
-    let registry = Registry::default();
-    let mut writer = Writer::new(&registry, Layer::Rows);
-    writer.sql(sql);
-    writer.out
+    Writer::plain().sql(sql)
 }
 
 /// Defines the subqueries that [`Sql::Constant`] refers to. ClickHouse would otherwise analyze each copy.
-pub(crate) fn with_constants<'a>(
-    subqueries: impl Iterator<Item = (usize, &'a String)>,
-    statement: String,
-) -> String {
-    let define = |(at, subquery)| format!("({subquery}) AS s{at}");
-    let definitions: Vec<_> = subqueries.map(define).collect();
-    if definitions.is_empty() { statement } else { format!("WITH {} {statement}", definitions.join(", ")) }
+pub(crate) fn with_constants(subqueries: &[String], statement: String) -> String {
+    let definitions = commas(aliased('s', subqueries.iter().map(|subquery| format!("({subquery})"))));
+    if definitions.is_empty() { statement } else { format!("WITH {definitions} {statement}") }
 }

@@ -17,8 +17,9 @@ pub struct Freshness {
     pub warnings: BTreeSet<String>,
     /// A note, if rows from `Progress::late_since` on wait for the job.
     pub late: Option<String>,
-    /// See [`crate::Statement::seconds`].
+    /// The shortest range of Unix seconds that has all rows that it reads. `None` if it only reads names.
     pub seconds: Option<Range<i64>>,
+    /// The part of that in which a loss of rows affects it.
     pub retained: Retained,
 }
 
@@ -50,6 +51,6 @@ impl Freshness {
 }
 
 /// The shortest range that contains both.
-pub(crate) fn hull(one: Option<Seconds>, other: Option<Seconds>) -> Option<Seconds> {
+fn hull(one: Option<Seconds>, other: Option<Seconds>) -> Option<Seconds> {
     one.into_iter().chain(other).reduce(|one, other| one.start.min(other.start)..one.end.max(other.end))
 }

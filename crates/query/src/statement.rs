@@ -5,7 +5,7 @@ use crate::{
     column::{ResultColumn, Value},
     look::Narrowed,
     render::Regexes,
-    rollup,
+    rollup::Freshness,
 };
 
 /// A compiled SQL query.
@@ -21,7 +21,7 @@ pub enum Compiled {
 }
 
 /// A ClickHouse statement that is ready to run.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Statement {
     pub sql: String,
     /// The result columns, by position.
@@ -34,14 +34,8 @@ pub struct Statement {
     pub regexes: Regexes,
     /// Which rollups and raw tables counted rows come from, for `EXPLAIN`.
     pub reads: Vec<String>,
-    /// Set if the statement depends on [`crate::StoreView::rollups`].
-    pub freshness: Option<rollup::Freshness>,
-    /// The shortest range of Unix seconds that has all rows that it reads. `None` if it only reads names.
-    pub seconds: Option<std::ops::Range<i64>>,
-    /// The part of that in which a loss of rows affects it.
-    pub retained: rollup::Retained,
-    /// A warning if it lacks rows that were dropped to free disk space. It is also among the `notes`.
-    pub dropped: Option<String>,
+    /// Its warnings are also among the `notes`.
+    pub freshness: Freshness,
     /// Set if it lists the latest rows from only a part of its range; see [`crate::Options::look`].
     pub narrowed: Option<Narrowed>,
     /// That of the table that was planned last, if its range has a start.
@@ -66,7 +60,7 @@ pub struct Coverage {
 }
 
 /// Limits that ClickHouse must enforce on a statement. Those on time and memory are the caller's settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of result rows. The statement's own `LIMIT` never exceeds it.
     pub rows: u64,
@@ -109,27 +103,12 @@ impl Coverage {
 
 impl Statement {
     pub(crate) fn new(sql: String, columns: Vec<ResultColumn>, rows: u64) -> Self {
-        let limits = Limits { rows };
-        Self {
-            sql,
-            columns,
-            limits,
-            notes: vec![],
-            regexes: Regexes::default(),
-            reads: vec![],
-            freshness: None,
-            seconds: None,
-            retained: rollup::Retained::default(),
-            dropped: None,
-            narrowed: None,
-            coverage: None,
-        }
+        Self { sql, columns, limits: Limits { rows }, ..Self::default() }
     }
 
-    /// Reports the time zone if the statement depends on it, and requests that may count twice.
+    /// Adds its warnings, and the time zone if it depends on that.
     pub(crate) fn with_final_notes(mut self, clock: &Clock) -> Self {
-        self.notes.extend(self.freshness.iter().flat_map(|it| it.warnings.iter().cloned()));
-        self.notes.extend(self.dropped.clone());
+        self.notes.extend(self.freshness.warnings.iter().cloned());
         let note = |zone| format!("dates without an offset are interpreted in time zone {zone}");
         self.notes.extend(clock.used_zone().map(note));
         self

@@ -43,7 +43,7 @@ async fn a_rate_of_minutes_is_the_same_in_a_range_that_is_older_than_they_are() 
     assert_eq!(rates, ["1"; 7]);
     for (filter, is_cut) in [("", false), ("WHERE server_key > 0", true)] {
         let query = format!("SELECT Sum(request) FROM application.1m {filter}");
-        let freshness = kit::statement(&store, &query, NEW_YEAR).await.freshness.unwrap();
+        let freshness = kit::statement(&store, &query, NEW_YEAR).await.freshness;
         assert_eq!(freshness.warnings.iter().any(|it| it.contains("raw_minute_metrics")), is_cut, "{query}");
     }
     // Only rollups outlive the minutes.

@@ -125,7 +125,6 @@ impl Peers {
         define: impl Fn(String) -> String,
     ) {
         let has_many = is_distributed && entries > COPIED_LINKS_MAX;
-
         let aliases = is_distributed.then(|| define(host_aliases()));
         let tuple = define(self.subquery(evidence, aliases.as_deref()));
         let values = self.columns.len() + if self.is_hourly { SIDES.len() } else { 0 };

@@ -259,16 +259,10 @@ impl SpanRows<'_> {
         )
     }
 
+    /// The clauses that select the spans' rows.
     fn reported(&self) -> String {
-        format!("FROM {} WHERE {}", table_name(self.table), self.filter())
-    }
-
-    fn filter(&self) -> String {
-        format!(
-            "{} AND {} AND observation_point >= {CLIENT_SPAN}",
-            within(&minutes(self.range)),
-            self.servers
-        )
+        let (table, range) = (table_name(self.table), within(&minutes(self.range)));
+        format!("FROM {table} WHERE {range} AND {} AND observation_point >= {CLIENT_SPAN}", self.servers)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use metaflow_counting::sql::within;
+use metaflow_counting::sql::{table_name, within};
 use metaflow_schema::{
     Role, TABLES, Table,
     ddl::RESOURCES,
@@ -74,7 +74,7 @@ impl Erasure {
     pub fn like(pattern: &str, quotes: &[String]) -> Self {
         let pattern = text(&Sql::text(pattern));
         let spans = SPAN_METRICS.map(|table| {
-            format!("SELECT {SPAN_NAME_KEY} FROM {} WHERE span_name LIKE {pattern}", name(table))
+            format!("SELECT {SPAN_NAME_KEY} FROM {} WHERE span_name LIKE {pattern}", table_name(table))
         });
         // A service's entry also has its environment and namespace.
         let parts = format!("splitByChar({}, name)", text(&Sql::text(SEPARATOR)));
@@ -120,7 +120,7 @@ fn unused_ids(deleted: &str, seconds: &Range<u32>) -> String {
         format!(
             "SELECT value_kind, value_id, {counts} FROM (SELECT [{columns}] AS value_ids FROM {} WHERE \
              {condition}) ARRAY JOIN [{kinds}] AS value_kind, value_ids AS value_id GROUP BY 1, 2",
-            name(table)
+            table_name(table)
         )
     };
     let mut counts = vec![count(&L7_FLOW_LOG, deleted, DELETED), count(&L7_FLOW_LOG, "1", STORED)];
@@ -139,7 +139,10 @@ fn unused_ids(deleted: &str, seconds: &Range<u32>) -> String {
 
 fn unused_span_names(deleted: &str, seconds: &Range<u32>) -> String {
     let count = |table: &Table, condition: &str, counts: &str| {
-        format!("SELECT {SPAN_NAME_KEY} AS value, {counts} FROM {} WHERE {condition} GROUP BY 1", name(table))
+        format!(
+            "SELECT {SPAN_NAME_KEY} AS value, {counts} FROM {} WHERE {condition} GROUP BY 1",
+            table_name(table)
+        )
     };
     let mut counts = vec![count(&SPANS, deleted, DELETED), count(&SPANS, "1", STORED)];
     counts.extend(
@@ -168,7 +171,7 @@ fn unused_quotes(
          arrayFilter((whole, part) -> position({shown}, part) > 0, {quotes}, {parts}) AS found FROM {} \
          WHERE {} AND multiSearchAny({shown}, {parts})) ARRAY JOIN found AS quote \
          GROUP BY quote HAVING min(is_deleted) AND {}",
-        name(table),
+        table_name(table),
         within(seconds),
         is_no_name(&quotes)
     )
@@ -211,8 +214,4 @@ fn id_columns(table: &Table) -> impl Iterator<Item = (String, String)> {
 fn entries(kinds: &[Kind]) -> String {
     let kinds = Vec::from_iter(kinds.iter().map(|kind| (*kind as u8).to_string())).join(", ");
     format!("{DICTIONARY} WHERE kind IN ({kinds}) AND name NOT IN ('(other)', '{ERASED}')")
-}
-
-fn name(table: &Table) -> String {
-    format!("{}.`{}`", table.database, table.name)
 }

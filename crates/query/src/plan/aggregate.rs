@@ -9,7 +9,6 @@ use metaflow_schema::{catalog::TagValue, metrics::Source};
 use tags::Dimension;
 
 use super::{
-    attribute::Attribute,
     context::Context,
     filter::Subjects as _,
     metric::{Samples, TableMetric, per_second, plain, positive},
@@ -49,12 +48,7 @@ impl Aggregates<'_> {
         let condition = (!terms.is_empty()).then(|| Sql::all(terms));
         let output = self.with_rows(condition.clone(), preferred, plan)?;
         let may_mix = preferred == Some(Side::Server) && self.context.names_servers;
-        let timeouts = self.context.family.metric("timeout").filter(|_| may_mix);
-        let timeouts = timeouts.map(|metric| TableMetric {
-            metric,
-            family: self.context.family,
-            table: self.context.table,
-        });
+        let timeouts = self.find("timeout").filter(|_| may_mix);
         let sum = |this: &mut Self| timeouts?.sum(this.registry);
         let Some(timeouts) = self.with_rows(Some(is_from(Side::Client)), None, sum) else {
             return Ok(output);
@@ -86,9 +80,8 @@ impl Aggregates<'_> {
         else {
             return None;
         };
-        let metric = self.context.family.metric(&name.text)?;
-        let bound = TableMetric { metric, family: self.context.family, table: self.context.table };
-        match metric.source {
+        let bound = self.find(&name.text)?;
+        match bound.metric.source {
             Source::Latency { prefix } => Some(bound.part(prefix, "_count")),
             Source::SingleLatency { column } => Some(bound.column(column)),
             Source::Counter(_) | Source::Ratio { .. } | Source::Rows => None,
@@ -160,40 +153,36 @@ impl Aggregates<'_> {
             _ => return None,
         };
         let dimension = self.dimension(name, false).ok()?;
-        let unit = match &dimension {
-            Dimension::Tag(TagValue::Time) if is_extreme => "s",
-            Dimension::Tag(TagValue::Micros { .. }) if is_extreme => "us",
-            Dimension::Tag(TagValue::Number { .. }) if is_extreme => "",
+        let (unit, tag) = match dimension {
+            Dimension::Tag(value @ TagValue::Time) if is_extreme => ("s", Some(value)),
+            Dimension::Tag(value @ TagValue::Micros { .. }) if is_extreme => ("us", Some(value)),
+            Dimension::Tag(TagValue::Number { .. }) if is_extreme => ("", None),
             Dimension::Tag(_) | Dimension::Named(_) => return None,
-            Dimension::Attribute(_) => "",
-        };
-        let tag = match dimension {
-            Dimension::Tag(value) if !unit.is_empty() => Some(value),
-            _ => None,
+            Dimension::Attribute(_) => ("", None),
         };
         let arguments = match dimension {
             Dimension::Tag(value) | Dimension::Named(value) => {
                 vec![tag::parts(value).remove(0), tag::exists(value)]
             }
             Dimension::Attribute(attribute) => {
-                let value = match attribute {
-                    Attribute::OfRow(value) => value,
-                    Attribute::OfResource(attribute) => {
-                        attribute.displayed_owner().value(&attribute.name, self.registry.used_since)
-                    }
-                };
+                let value = attribute.in_row(self.registry.used_since);
                 let number = |name, value| Sql::Call(name, vec![value]);
                 let is_number = number("isNotNull", number("toFloat64OrNull", value.clone()));
                 vec![number("toFloat64OrZero", value), is_number]
             }
         };
-        let numbers = Aggregate { function, combinators: "OrNullIf", parameters: vec![], arguments };
+        let numbers = Aggregate::new(function, "OrNullIf", arguments);
         Some(Output { tag, ..Output::metric(self.registry.aggregate(numbers), unit) })
     }
 
+    fn find(&self, name: &str) -> Option<TableMetric> {
+        let Context { family, table, .. } = *self.context;
+        Some(TableMetric { metric: family.metric(name)?, family, table })
+    }
+
     fn metric(&self, name: &Name) -> Result<TableMetric, Error> {
-        if let Some(metric) = self.context.family.metric(&name.text) {
-            return Ok(TableMetric { metric, family: self.context.family, table: self.context.table });
+        if let Some(metric) = self.find(&name.text) {
+            return Ok(metric);
         }
         self.context.tag_argument(name)?;
         Err(Error::at(name.position, format!("{} is a tag, not a metric", clip(&name.text)))
@@ -272,12 +261,11 @@ impl Aggregates<'_> {
 
     fn last(&mut self, metric: TableMetric) -> Sql {
         match metric.samples(self.registry) {
-            Samples::Rows { value, keep, .. } => self.registry.aggregate(Aggregate {
-                function: "argMax",
-                combinators: "OrNullIf",
-                parameters: vec![],
-                arguments: vec![value, Sql::Column("time"), keep],
-            }),
+            Samples::Rows { value, keep, .. } => self.registry.aggregate(Aggregate::new(
+                "argMax",
+                "OrNullIf",
+                vec![value, Sql::Column("time"), keep],
+            )),
             Samples::Intervals { values } => Sql::Call("arrayElement", vec![values, Sql::Integer(-1)]),
         }
     }

@@ -218,6 +218,16 @@ fn split_side(text: &str) -> (&str, &str) {
     }
 }
 
+impl Attribute {
+    /// Its displayed value for each row.
+    pub(crate) fn in_row(self, since: Option<UsedSince>) -> Sql {
+        match self {
+            Self::OfRow(value) => value,
+            Self::OfResource(attribute) => attribute.displayed_owner().value(&attribute.name, since),
+        }
+    }
+}
+
 impl OfResource {
     /// The owner whose attribute is displayed. As with tags, the server side is the default.
     pub(crate) fn displayed_owner(&self) -> &Owner {

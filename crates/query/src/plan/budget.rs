@@ -5,9 +5,8 @@
 //! per statement, so time and memory are bounded however the expansions nest. References that are expanded
 //! during rendering are bounded by [`SQL_BYTES_MAX`].
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 
-use metaflow_counting::sql::Seconds;
 use metaflow_schema::retention::Signal;
 
 use crate::{
@@ -15,7 +14,7 @@ use crate::{
     error::{Error, Position},
     re2::{compiled_size, disambiguate},
     render::{Regexes, SQL_BYTES_MAX, STATEMENT_BYTES_MAX, Sql, id_set, with_constants},
-    rollup::{Freshness, Retained, hull},
+    rollup::Freshness,
     statement::{Coverage, Statement},
 };
 
@@ -40,10 +39,8 @@ pub(crate) struct Budget {
     regexes: RefCell<Regexes>,
     constants: RefCell<Vec<String>>,
     reads: RefCell<Vec<String>>,
-    freshness: RefCell<Option<Freshness>>,
-    seconds: RefCell<Option<Seconds>>,
+    freshness: RefCell<Freshness>,
     coverage: RefCell<Option<Coverage>>,
-    retained: RefCell<Retained>,
     dropped: Cell<Option<(i64, &'static str)>>,
 }
 
@@ -111,31 +108,16 @@ impl Budget {
         self.reads.borrow_mut().push(read);
     }
 
-    /// The same for rows that depend on the rollup job.
-    pub(crate) fn record_read(&self, read: String, freshness: Freshness) {
-        self.explain(read);
-        self.record_freshness(freshness);
-    }
-
-    pub(crate) fn record_freshness(&self, freshness: Freshness) {
-        self.freshness.borrow_mut().get_or_insert_default().merge(freshness);
-    }
-
-    /// Extends [`Statement::seconds`].
-    pub(crate) fn record_seconds(&self, seconds: Seconds) {
-        self.seconds.replace(hull(self.seconds.take(), Some(seconds)));
+    /// What the result is subject to so far.
+    pub(crate) fn freshness(&self) -> RefMut<'_, Freshness> {
+        self.freshness.borrow_mut()
     }
 
     pub(crate) fn record_coverage(&self, coverage: Option<Coverage>) {
         self.coverage.replace(coverage);
     }
 
-    /// Extends [`Statement::retained`].
-    pub(crate) fn record_retained(&self, retained: Retained) {
-        self.retained.borrow_mut().merge(retained);
-    }
-
-    /// Records that rows before this Unix second are missing; see [`Statement::dropped`].
+    /// Records that rows before this Unix second were dropped to free disk space.
     pub(crate) fn record_dropped(&self, until: i64, signal: Signal) {
         self.dropped.set(self.dropped.get().max(Some((until, signal.name()))));
     }
@@ -151,12 +133,6 @@ impl Budget {
             .hint(HINT))
     }
 
-    /// Defines the constants before a query.
-    fn with_constants(&self, sql: String) -> Result<String, Error> {
-        let sql = with_constants(self.constants.borrow().iter().enumerate(), sql);
-        self.check_length(&sql).map(|()| sql)
-    }
-
     /// Completes the statement, or rejects it if it is too long for ClickHouse. Such a statement is also
     /// truncated, because rendering stops at the limit.
     pub(crate) fn finish(
@@ -165,22 +141,17 @@ impl Budget {
         columns: Vec<ResultColumn>,
         rows: u64,
     ) -> Result<Statement, Error> {
-        let sql = self.with_constants(sql)?;
-        let regexes = self.regexes.take();
-        let (reads, freshness) = (self.reads.take(), self.freshness.take());
-        let seconds = self.seconds.take();
-        let dropped = self.dropped.get().map(|(until, signal)| {
+        let sql = with_constants(&self.constants.borrow(), sql);
+        self.check_length(&sql)?;
+        self.freshness().warnings.extend(self.dropped.get().map(|(until, signal)| {
             let until = super::counting::utc(until);
             format!("rows before {until} UTC were dropped to free disk space, ahead of retention.{signal}")
-        });
+        }));
         Ok(Statement {
-            regexes,
-            reads,
-            freshness,
-            seconds,
+            regexes: self.regexes.take(),
+            reads: self.reads.take(),
+            freshness: self.freshness.take(),
             coverage: self.coverage.take(),
-            retained: self.retained.take(),
-            dropped,
             ..Statement::new(sql, columns, rows)
         })
     }

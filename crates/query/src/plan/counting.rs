@@ -121,9 +121,7 @@ pub(super) fn columns(sql: &Sql) -> Vec<&'static str> {
 
 /// The top-level `AND` terms that select whole servers.
 pub(super) fn server_conditions(filter: Option<&Sql>) -> Vec<Sql> {
-    let mut found = vec![];
-    filter.iter().for_each(|filter| conditions_on(&SERVER_COLUMNS, filter, &mut found));
-    found
+    conditions_on(&SERVER_COLUMNS, filter)
 }
 
 /// Whether a condition holds for all values but some.
@@ -136,25 +134,16 @@ fn is_exclusion(sql: &Sql) -> bool {
 
 /// The part of a filter on the request log that also limits the rows that need a name.
 pub(super) fn request_condition(table: &Table, filter: Option<&Sql>) -> Sql {
-    let mut found = vec![];
-    if let Some(filter) = filter.filter(|_| table.number == L7_FLOW_LOG.number) {
-        conditions_on(&REQUEST_COLUMNS, filter, &mut found);
-    }
-    Sql::all(found)
+    Sql::all(conditions_on(&REQUEST_COLUMNS, filter.filter(|_| table.number == L7_FLOW_LOG.number)))
 }
 
-/// Collects the top-level `AND` terms that depend on nothing but these columns.
-fn conditions_on(columns: &[&str], filter: &Sql, found: &mut Vec<Sql>) {
-    if let Sql::Infix("AND", terms) = filter {
-        return terms.iter().for_each(|term| conditions_on(columns, term, found));
-    }
-    let mut has_no_others = true;
-    filter.walk(&mut |part| match part {
-        Sql::Column(name) => has_no_others &= columns.contains(name),
-        Sql::Computed(_) | Sql::Rendered(_) | Sql::Side => has_no_others = false,
-        _ => {}
-    });
-    found.extend(has_no_others.then(|| filter.clone()));
+/// The top-level `AND` terms that depend on nothing but these columns.
+fn conditions_on(columns: &[&str], filter: Option<&Sql>) -> Vec<Sql> {
+    let is_other = |part: &Sql| match part {
+        Sql::Column(name) => !columns.contains(name),
+        _ => matches!(part, Sql::Computed(_) | Sql::Rendered(_) | Sql::Side),
+    };
+    filter.into_iter().flat_map(Sql::terms).filter(|term| !term.contains(is_other)).cloned().collect()
 }
 
 /// A line for `EXPLAIN`.
@@ -254,5 +243,6 @@ pub(super) fn record_read(context: &Context<'_>, source: &str, range: &Seconds) 
         (is_behind && open.is_none()).then(|| format!("{note} {} UTC", utc(minutes_until.into())))
     });
     let freshness = Freshness { provisional_since, lag: behind.or(stale), late, ..Freshness::default() };
-    context.budget.record_read(describe_read(source, range), freshness);
+    context.budget.explain(describe_read(source, range));
+    context.budget.freshness().merge(freshness);
 }

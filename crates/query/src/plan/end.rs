@@ -59,9 +59,7 @@ impl End {
 
     /// Lets the response state it.
     pub(super) fn record(self, budget: &Budget) {
-        if let Some(until) = self.0 {
-            let counted_until = u32::try_from(until).ok();
-            budget.record_freshness(Freshness { counted_until, ..Freshness::default() });
-        }
+        let counted_until = self.0.and_then(|until| u32::try_from(until).ok());
+        budget.freshness().merge(Freshness { counted_until, ..Freshness::default() });
     }
 }

@@ -35,7 +35,5 @@ pub(super) fn check(plan: &Plan, at: Position) -> Result<(), Error> {
 }
 
 fn are_in(sql: &Sql) -> bool {
-    let mut is_found = false;
-    sql.walk(&mut |part| is_found |= *part == Sql::Computed(NO_FAILED_CONNECTION));
-    is_found
+    sql.contains(|part| *part == Sql::Computed(NO_FAILED_CONNECTION))
 }

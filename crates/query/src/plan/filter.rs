@@ -81,9 +81,8 @@ pub(crate) struct Scope<'a> {
 
 /// The left operand of a comparison.
 enum Subject {
-    Tag(Sides),
-    /// The tag's display names.
-    Names(Sides),
+    /// With whether an enum's display names are meant.
+    Tag(Sides, bool),
     Attribute(Attribute),
     /// A metric's per-row value.
     Metric(Sql),
@@ -104,11 +103,8 @@ impl Subjects for Scope<'_> {
             Ok(Sql::all(comparisons.iter().map(one).collect::<Result<_, Error>>()?))
         };
         let sql = match subject {
-            Subject::Tag(sides) => {
-                either(sides, |tag| all(&|comparison| comparison.on_tag(&tag.value, false)))
-            }
-            Subject::Names(sides) => {
-                either(sides, |tag| all(&|comparison| comparison.on_tag(&tag.value, true)))
+            Subject::Tag(sides, by_name) => {
+                either(sides, |tag| all(&|comparison| comparison.on_tag(&tag.value, by_name)))
             }
             Subject::Attribute(Attribute::OfRow(value)) => {
                 all(&|comparison| comparison.on_text_or_number(value.clone()))
@@ -141,7 +137,7 @@ impl Subjects for Scope<'_> {
             return self.is_set(subject);
         }
         match self.subject(subject)? {
-            Subject::Tag(sides) | Subject::Names(sides) => either(sides, |tag| Ok(tag::exists(&tag.value))),
+            Subject::Tag(sides, _) => either(sides, |tag| Ok(tag::exists(&tag.value))),
             Subject::Attribute(Attribute::OfRow(value)) => Ok(attribute::exists(self.family, value)),
             Subject::Attribute(Attribute::OfResource(OfResource { name, owners })) => {
                 Ok(Sql::any(owners.iter().map(|owner| owner.has(&name, self.used_since)).collect()))
@@ -164,7 +160,7 @@ impl Scope<'_> {
         match &expr.kind {
             ExprKind::Field(name) => {
                 if let Some(sides) = tag::find(self.family, name, at)? {
-                    return Ok(Subject::Tag(sides));
+                    return Ok(Subject::Tag(sides, false));
                 }
                 if let Some(metric) = self.family.metric(name) {
                     return Ok(Subject::Metric(metric::row_value(metric, self.family)));
@@ -187,7 +183,7 @@ impl Scope<'_> {
                 Ok(subject)
             }
             ExprKind::EnumName(tag) => match self.subject(tag)? {
-                Subject::Tag(sides) | Subject::Names(sides) => Ok(Subject::Names(sides)),
+                Subject::Tag(sides, _) => Ok(Subject::Tag(sides, true)),
                 attribute @ Subject::Attribute(_) => Ok(attribute),
                 Subject::Metric(_) => Err(Error::at(tag.position, "Enum() requires a tag, not a metric")),
             },

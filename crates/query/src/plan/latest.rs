@@ -90,7 +90,7 @@ mod tests {
         let (mut look, mut read) = (Some(Look::default()), vec![]);
         loop {
             let statement = compiled(&sql, look, 9_000_000);
-            let seconds = i64::from(NOW) - statement.seconds.unwrap().start;
+            let seconds = i64::from(NOW) - statement.freshness.seconds.unwrap().start;
             let rows = requests(seconds).clamp(0, 200).cast_unsigned();
             read.push(seconds);
             match statement.narrowed.filter(|it| !it.is_complete(rows)) {
@@ -119,7 +119,7 @@ mod tests {
     fn only_lists_of_the_latest_among_many_rows_are_narrowed() {
         let start = |sql: &str, rows| {
             let statement = compiled(sql, Some(Look::default()), rows);
-            statement.narrowed.and(statement.seconds).map(|it| i64::from(NOW) - it.start)
+            statement.narrowed.and(statement.freshness.seconds).map(|it| i64::from(NOW) - it.start)
         };
         for (sql, expected) in [
             ("SELECT body FROM logs ORDER BY time DESC", Some(900)),

@@ -78,7 +78,7 @@ impl TagValues<'_> {
             }
             if let Some(condition) = self.value_condition(&name, of_kind, budget)? {
                 let columns = [Sql::Column("id"), name];
-                return Ok(listing::dictionary_values(&self.names_of(kind), columns, &condition, self.page));
+                return Ok(listing::dictionary_values(&self.names_of(kind), &columns, &condition, self.page));
             }
         }
         let mut registry = Registry::default();
@@ -94,7 +94,7 @@ impl TagValues<'_> {
             Sides::One(tag) => vec![self.keys(tag, budget)?],
             Sides::Either(client, server) => vec![self.keys(client, budget)?, self.keys(server, budget)?],
         };
-        Ok(listing::row_values(&registry, columns, &sides, self.page))
+        Ok(listing::row_values(&registry, &columns, &sides, self.page))
     }
 
     /// The names of a kind, without the pods and containers that ended before the table's oldest row.
@@ -148,7 +148,7 @@ impl TagValues<'_> {
                 };
                 let condition = Sql::all(vec![condition, is_set(&value)]);
                 // Attribute values have no IDs.
-                Ok(listing::dictionary_values(RESOURCES, [value.clone(), value], &condition, self.page))
+                Ok(listing::dictionary_values(RESOURCES, &[value.clone(), value], &condition, self.page))
             }
         }
     }

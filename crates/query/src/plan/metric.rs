@@ -57,8 +57,7 @@ impl TableMetric {
     pub(crate) fn mean(self, registry: &mut Registry) -> Option<Sql> {
         if let Some(column) = self.metric.source.gauge() {
             let arguments = vec![self.column(column), Sql::Integer(1)];
-            let mean = Aggregate { function: "avg", combinators: "OrNullIf", parameters: vec![], arguments };
-            return Some(registry.aggregate(mean));
+            return Some(registry.aggregate(Aggregate::new("avg", "OrNullIf", arguments)));
         }
         let mut sum = |value| registry.aggregate(plain("sum", vec![value]));
         Some(match self.metric.source {
@@ -83,12 +82,7 @@ impl TableMetric {
     pub(crate) fn maximum(self, registry: &mut Registry) -> Option<Sql> {
         let Source::Latency { prefix } = self.metric.source else { return None };
         let keep = positive(self.part(prefix, "_count"));
-        Some(registry.aggregate(Aggregate {
-            function: "max",
-            combinators: "OrNullIf",
-            parameters: vec![],
-            arguments: vec![self.part(prefix, "_max"), keep],
-        }))
+        Some(registry.aggregate(Aggregate::new("max", "OrNullIf", vec![self.part(prefix, "_max"), keep])))
     }
 
     pub(crate) fn samples(self, registry: &mut Registry) -> Samples {
@@ -249,11 +243,11 @@ pub(crate) fn weight(family: &'static LogicalTable) -> Option<Sql> {
 /// The number of rows that satisfy `keep`, each with its weight.
 pub(crate) fn counted(weight: Option<Sql>, keep: Sql) -> Aggregate {
     let function = if weight.is_some() { "sum" } else { "count" };
-    Aggregate { combinators: "If", ..plain(function, weight.into_iter().chain([keep]).collect()) }
+    Aggregate::new(function, "If", weight.into_iter().chain([keep]).collect())
 }
 
 pub(crate) fn plain(function: &'static str, arguments: Vec<Sql>) -> Aggregate {
-    Aggregate { function, combinators: "", parameters: vec![], arguments }
+    Aggregate::new(function, "", arguments)
 }
 
 pub(crate) fn positive(value: Sql) -> Sql {

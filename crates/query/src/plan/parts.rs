@@ -106,9 +106,7 @@ impl Rollups<'_> {
             Rollup::of(self.context.table)?.raw_seconds.columns().iter().find(|it| it.name == name)
         };
         let has_all = |sql: &Sql, may_measure: bool| {
-            let mut is_computed = false;
-            sql.walk(&mut |part| is_computed |= matches!(part, Sql::Computed(_)));
-            (may_measure || !is_computed)
+            (may_measure || !sql.contains(|part| matches!(part, Sql::Computed(_))))
                 && columns(sql).into_iter().all(|name| {
                     column(name).is_some_and(|column| {
                         may_measure && column.role == Role::Amount

@@ -72,8 +72,8 @@ pub(super) fn name_peers(
     let mut peers = Peers { arrays: vec![], columns, is_hourly };
     let define = |subquery| text(&Sql::Constant(context.budget.constant(subquery)));
     peers.define(&evidence, context.is_distributed, entries, define);
-    let mut terms = vec![];
-    filter.iter().for_each(|filter| key_conditions(table, filter, &mut terms));
+    let terms =
+        Vec::from_iter(filter.iter().flat_map(Sql::terms).filter_map(|term| key_condition(table, term)));
     (filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect())), Some(peers))
 }
 
@@ -120,16 +120,13 @@ fn or_nameable(table: &Table, condition: Sql) -> Sql {
     Sql::any([condition].into_iter().chain(unresolved).collect())
 }
 
-/// For each top-level `AND` term on the sort key, collects a weaker one on the stored columns: the row
-/// matches as it is, or is unresolved. ClickHouse can use those to skip rows.
-fn key_conditions(table: &Table, filter: &Sql, found: &mut Vec<Sql>) {
-    if let Sql::Infix("AND", terms) = filter {
-        return terms.iter().for_each(|term| key_conditions(table, term, found));
-    }
-    let tags = peer_tags(table, [filter]);
-    if !tags.is_empty() && tags.iter().all(|column| table.order_by.contains(&column.name.as_str())) {
-        found.push(Sql::any(vec![Sql::Stored(Box::new(filter.clone())), any_unresolved(&sides_of(&tags))]));
-    }
+/// For a condition on the sort key, a weaker one on the stored columns: the row matches as it is, or is
+/// unresolved. ClickHouse can use that to skip rows.
+fn key_condition(table: &Table, term: &Sql) -> Option<Sql> {
+    let tags = peer_tags(table, [term]);
+    let is_on_key =
+        !tags.is_empty() && tags.iter().all(|column| table.order_by.contains(&column.name.as_str()));
+    is_on_key.then(|| Sql::any(vec![Sql::Stored(Box::new(term.clone())), any_unresolved(&sides_of(&tags))]))
 }
 
 /// Whether a condition on servers requires one of some entries of the dictionary.

@@ -16,7 +16,7 @@ use crate::{
     error::{Error, clip, nearest},
     request::Request,
     rollup::Retained,
-    selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
+    selection::{Expr, ExprKind, Name, Operator, Predicate, Relation, TimeRange, field},
 };
 
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
@@ -52,38 +52,24 @@ pub(super) fn bounds_of<'a>(
     filters: impl IntoIterator<Item = &'a Predicate>,
     clock: &Clock,
 ) -> Range {
-    let mut range = Range::default();
-    let mut open: Vec<&Predicate> = filters.into_iter().collect();
-    while let Some(predicate) = open.pop() {
-        match predicate {
-            Predicate::All(terms) => open.extend(terms),
-            Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == tag => {
-                for Relation { operator, values } in relations {
-                    if let [Expr { kind: ExprKind::Literal(literal), .. }] = values.as_slice() {
-                        range.narrow(*operator, literal, clock);
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-    range
+    let terms = filters.into_iter().flat_map(Predicate::terms);
+    let relations = terms.filter_map(|term| relations_of(tag, term)).flatten();
+    relations.filter_map(|relation| Range::of(relation, clock)).fold(Range::default(), Range::within)
 }
 
-/// Collects the top-level `AND` terms that say more than [`bounds`] has extracted.
-pub(super) fn other_terms<'a>(predicate: &'a Predicate, clock: &Clock, found: &mut Vec<&'a Predicate>) {
-    let is_bound = |Relation { operator, values }: &Relation| {
-        let mut range = Range::default();
-        if let [Expr { kind: ExprKind::Literal(literal), .. }] = values.as_slice() {
-            range.narrow(*operator, literal, clock);
+/// Whether a term says no more than [`bounds`] extracts from it.
+pub(super) fn is_bound(term: &Predicate, clock: &Clock) -> bool {
+    relations_of("time", term)
+        .is_some_and(|all| all.iter().all(|relation| Range::of(relation, clock).is_some()))
+}
+
+/// What a term compares a tag with, if it does.
+pub(super) fn relations_of<'a>(tag: &str, term: &'a Predicate) -> Option<&'a [Relation]> {
+    match term {
+        Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == tag => {
+            Some(relations)
         }
-        range != Range::default()
-    };
-    match predicate {
-        Predicate::All(terms) => terms.iter().for_each(|term| other_terms(term, clock, found)),
-        Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations)
-            if name == "time" && relations.iter().all(is_bound) => {}
-        _ => found.push(predicate),
+        _ => None,
     }
 }
 
@@ -168,22 +154,23 @@ impl Range {
         Some(field("time").compare(Operator::Less, end))
     }
 
-    fn narrow(&mut self, operator: Operator, literal: &Literal, clock: &Clock) {
-        let Some((ceil, floor)) = clock.micros(literal).map(seconds) else { return };
+    /// The seconds that a comparison of a timestamp allows, if they are a range.
+    fn of(Relation { operator, values }: &Relation, clock: &Clock) -> Option<Self> {
+        let [Expr { kind: ExprKind::Literal(literal), .. }] = values.as_slice() else { return None };
+        let (ceil, floor) = seconds(clock.micros(literal)?);
         let (lower, upper) = match operator {
             Operator::Greater => (Some(floor + 1), None),
             Operator::GreaterEqual => (Some(ceil), None),
             Operator::Less => (None, Some(ceil - 1)),
             Operator::LessEqual => (None, Some(floor)),
             Operator::Equal => (Some(ceil), Some(floor)),
-            _ => return,
+            _ => return None,
         };
-        if let Some(lower) = lower {
-            self.lower = Some(self.lower.map_or(lower, |known| known.max(lower)));
-        }
-        if let Some(upper) = upper {
-            self.upper = Some(self.upper.map_or(upper, |known| known.min(upper)));
-        }
+        Some(Self { lower, upper })
+    }
+
+    fn within(self, other: Self) -> Self {
+        Self { lower: self.lower.max(other.lower), upper: self.upper.into_iter().chain(other.upper).min() }
     }
 
     /// Whether a full disk has cost a table the start of this range.
@@ -196,9 +183,9 @@ impl Range {
     pub(super) fn record_drops(self, table: &Table, read: &Seconds, clock: &Clock, budget: &Budget) {
         let retained = Some(read.start.max(first_stored(table, clock))..read.end).filter(|it| !it.is_empty());
         if table.is_rollup() {
-            budget.record_retained(Retained { raw: None, rollups: retained });
+            budget.freshness().retained.merge(Retained { raw: None, rollups: retained });
         } else if table.ttl_days.is_some() && !std::ptr::eq(table, &MANIFEST) {
-            budget.record_retained(Retained { raw: retained, rollups: None });
+            budget.freshness().retained.merge(Retained { raw: retained, rollups: None });
         }
         // PromQL searches `series` for any metric. Those that are stored there lose their samples first.
         let signal = Signal::of(table).filter(|_| !std::ptr::eq(table, &SERIES));

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     error::Position,
     render::{Registry, Sql},
-    selection::{Expr, ExprKind, Predicate},
+    selection::{Expr, Predicate},
     statement::Coverage,
 };
 
@@ -170,9 +170,7 @@ fn has_gaps(predicate: &Predicate, is_required: bool) -> bool {
         Predicate::All(terms) => terms.iter().any(|term| has_gaps(term, is_required)),
         Predicate::Any(terms) => terms.iter().any(|term| has_gaps(term, false)),
         Predicate::Not(term) => has_gaps(term, false),
-        Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == "time" => {
-            !is_required || relations.iter().any(|relation| relation.values.len() > 1)
-        }
-        _ => false,
+        _ => range::relations_of("time", predicate)
+            .is_some_and(|all| !is_required || all.iter().any(|relation| relation.values.len() > 1)),
     }
 }

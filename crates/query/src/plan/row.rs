@@ -5,13 +5,7 @@
 
 use metaflow_schema::{catalog::Tag, epochs::UsedSince};
 
-use super::{
-    attribute::{self, Attribute},
-    budget::Budget,
-    compute::Values,
-    filter::Scope,
-    metric, tag,
-};
+use super::{attribute, budget::Budget, compute::Values, filter::Scope, metric, tag};
 use crate::{
     clock::Clock,
     column::ColumnKind,
@@ -41,14 +35,9 @@ impl Values for Scope<'_> {
         if let Some(metric) = self.family.metric(name) {
             return Ok(Output::metric(metric::row_value(metric, self.family), metric.unit));
         }
-        let sql = match attribute::find(self.family, name, at)? {
-            Some(Attribute::OfRow(value)) => value,
-            Some(Attribute::OfResource(attribute)) => {
-                attribute.displayed_owner().value(&attribute.name, self.used_since)
-            }
-            None => return Err(tag::unknown(self.family, name, at)),
-        };
-        Ok(Output { is_attribute: true, ..Output::tag(sql) })
+        let attribute =
+            attribute::find(self.family, name, at)?.ok_or_else(|| tag::unknown(self.family, name, at))?;
+        Ok(Output { is_attribute: true, ..Output::tag(attribute.in_row(self.used_since)) })
     }
 }
 

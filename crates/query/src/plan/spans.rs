@@ -19,7 +19,6 @@ use super::{context::Context, counting::utc, needs::Needs};
 use crate::{
     render::{Registry, Sql, counting::ListedCallers},
     request::ROWS_DEFAULT,
-    rollup::Freshness,
     selection::Selection,
 };
 
@@ -76,8 +75,8 @@ fn warn_of_lost_callers(context: &Context<'_>, lost: &Seconds) {
              stored, and no rollup has all tags of this query",
             utc(lost.end),
         );
-        let freshness = Freshness { warnings: [warning].into(), ..Freshness::default() };
-        context.budget.record_read("reads no callers".to_owned(), freshness);
+        context.budget.freshness().warnings.insert(warning);
+        context.budget.explain("reads no callers".to_owned());
     }
 }
 

@@ -89,14 +89,12 @@ impl StoredCounts<'_> {
 
     fn has_only_keys_of(&self, Counts { keys, period: _, period_seconds }: Counts, filter: &[Sql]) -> bool {
         let fits = |sql: &Sql, is_service_name: bool| {
-            let mut has_all = true;
-            sql.walk(&mut |part| match part {
-                Sql::Column("ip") => has_all &= is_service_name && keys.contains(&SERVICE_ADDRESS),
-                Sql::Column("labels") => has_all &= keys.contains(&STREAM_LABELS),
-                Sql::Column(key) | Sql::Computed(key) => has_all &= keys.contains(key),
-                _ => {}
-            });
-            has_all
+            !sql.contains(|part| match part {
+                Sql::Column("ip") => !(is_service_name && keys.contains(&SERVICE_ADDRESS)),
+                Sql::Column("labels") => !keys.contains(&STREAM_LABELS),
+                Sql::Column(key) | Sql::Computed(key) => !keys.contains(key),
+                _ => false,
+            })
         };
         let address = self.context.table.columns().iter().find(|column| column.name == "ip");
         let has_whole_periods = self.context.bucket_micros.is_some_and(|micros| {

@@ -150,11 +150,9 @@ impl Columns<'_> {
         let name = argument.as_field().ok_or_else(|| Error::at(argument.position, "expected a tag name"))?;
         let tag = self.context.tag_argument(&name)?.displayed();
         let text = format!("{}_str{}", tag.base.strip_suffix("_str").unwrap_or(&tag.base), tag.side);
-        match tag::find(self.context.family, &text, name.position)? {
-            Some(sides) => Ok(keys::tag(&mut self.registry, sides)),
-            // All other tags already display as names.
-            None => Ok(keys::tag(&mut self.registry, Sides::One(tag))),
-        }
+        // All other tags already display as names.
+        let sides = tag::find(self.context.family, &text, name.position)?.unwrap_or(Sides::One(tag));
+        Ok(keys::tag(&mut self.registry, sides))
     }
 
     fn node_type(&mut self, argument: &Name) -> Result<Output, Error> {

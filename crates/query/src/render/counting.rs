@@ -38,34 +38,27 @@ pub(crate) fn is_unresolved(side: &str) -> Sql {
 }
 
 impl Writer<'_> {
-    fn rendered(&self, sql: &Sql) -> String {
-        let mut writer = Writer::new(self.registry, self.layer);
-        writer.sql(sql);
-        writer.out
+    pub(super) fn counts(self, counts: &Counts) -> String {
+        let narrowing = counts.narrowing.as_ref().map(|filter| self.sql(filter));
+        counts.rule.condition(&self.sql(&counts.servers), narrowing.as_deref())
     }
 
-    pub(super) fn counts(&mut self, counts: &Counts) {
-        let narrowing = counts.narrowing.as_ref().map(|filter| self.rendered(filter));
-        let condition = counts.rule.condition(&self.rendered(&counts.servers), narrowing.as_deref());
-        self.out.push_str(&condition);
-    }
-
-    /// Writes `FROM` and `WHERE` if spans get their callers.
-    pub(super) fn rows_with_spans(&mut self, table: &'static Table, filter: Option<&Sql>) -> bool {
-        let terms = filter.map(Sql::terms).unwrap_or_default();
+    /// What follows `FROM` after the select list `head`, if spans get their callers.
+    pub(super) fn rows_with_spans(
+        self,
+        head: &str,
+        table: &'static Table,
+        filter: Option<&Sql>,
+    ) -> Option<String> {
         let (counts, others): (Vec<_>, Vec<_>) =
-            terms.into_iter().partition(|it| matches!(it, Sql::Counts(_)));
-        let [Sql::Counts(counting)] = counts[..] else { return false };
-        if counting.rule.joined.is_none() {
-            return false;
-        }
+            filter?.terms().into_iter().partition(|it| matches!(it, Sql::Counts(_)));
+        let [Sql::Counts(counting)] = counts[..] else { return None };
+        counting.rule.joined.as_ref()?;
         let uses = Sql::Tuple(self.registry.keys.iter().chain(self.registry.arguments()).cloned().collect());
-        let uses = format!("{} {}", self.out, self.rendered(&uses));
+        let uses = format!("{head} {}", self.sql(&uses));
         let [counts, others] =
-            [counts, others].map(|it| self.rendered(&Sql::all(it.into_iter().cloned().collect())));
-        let rows = counting.rule.rows(table, (&uses, [&counts, &others]), &str::to_owned);
-        self.out.push_str(&format!(" FROM {rows}"));
-        true
+            [counts, others].map(|it| self.sql(&Sql::all(it.into_iter().cloned().collect())));
+        Some(counting.rule.rows(table, (&uses, [&counts, &others]), &str::to_owned))
     }
 }
 

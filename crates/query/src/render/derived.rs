@@ -2,7 +2,11 @@
 //!
 //! Sources are named `t0`, `t1` and so on, and columns `c0`, `c1`. The user's aliases never appear.
 
-use super::{Aggregate, Layer, Registry, Sql, Writer, select::Output};
+use super::{
+    Aggregate, Sql, Writer, clause, commas,
+    select::{Output, keyword, limit},
+    text,
+};
 
 /// Maximum number of columns in one `SELECT`, which is also the distance between levels of aliases.
 pub(crate) const COLUMNS_MAX: usize = 500;
@@ -69,51 +73,49 @@ pub(crate) struct SortKey {
 
 impl Select<'_> {
     pub(crate) fn render(&self) -> String {
-        let select = written(|out| {
-            self.rows(out);
-            out.clause(" GROUP BY ", &self.group_by);
-            out.clause(" HAVING ", self.having.as_slice());
-            out.clause(" QUALIFY ", self.qualify.as_slice());
-            out.sort_keys(&self.order_by);
-            if let Some((limit, offset, keys)) = &self.limit_by {
-                out.limit(*limit, *offset);
-                out.clause(" BY ", keys);
-            }
-            out.limit(self.limit, self.offset);
-        });
+        let out = Writer::plain();
+        let limit_by = (self.limit_by.as_ref())
+            .map(|(rows, offset, keys)| limit(*rows, *offset) + &out.clause(" BY ", keys));
+        let clauses = [
+            self.rows(),
+            out.clause(" WHERE ", self.filter.as_slice()),
+            out.clause(" GROUP BY ", &self.group_by),
+            out.clause(" HAVING ", self.having.as_slice()),
+            out.clause(" QUALIFY ", self.qualify.as_slice()),
+            sort_keys(&self.order_by),
+            limit_by.unwrap_or_default(),
+            limit(self.limit, self.offset),
+        ];
         let as_seconds =
             |select: String, (index, _): &(usize, &str)| as_seconds(&select, self.first_alias + index);
-        self.calendar.iter().fold(select, as_seconds)
+        self.calendar.iter().fold(clauses.concat(), as_seconds)
     }
 
-    fn rows(&self, out: &mut Writer<'_>) {
-        out.raw(if self.distinct { "SELECT DISTINCT " } else { "SELECT " });
-        for (at, column) in self.columns.iter().enumerate() {
-            out.raw(if at > 0 { ", " } else { "" });
-            match self.calendar.iter().find(|(index, _)| *index == at) {
-                Some((_, zone)) => out.sql(&Sql::Call("toDateTime", vec![column.clone(), Sql::text(*zone)])),
-                None => out.sql(column),
-            }
-            out.raw(" AS ");
-            out.alias('c', self.first_alias + at);
-        }
+    /// The clauses `SELECT` and `FROM`.
+    fn rows(&self) -> String {
+        let column = |(at, column): (usize, &Sql)| {
+            let value = match self.calendar.iter().find(|(index, _)| *index == at) {
+                Some((_, zone)) => text(&Sql::Call("toDateTime", vec![column.clone(), Sql::text(*zone)])),
+                None => text(column),
+            };
+            format!("{value} AS c{}", self.first_alias + at)
+        };
+        let columns = commas(self.columns.iter().enumerate().map(column));
+        let mut rows = format!("{} {columns}", keyword(self.distinct));
         for (at, (source, join, on)) in self.sources.iter().enumerate() {
-            out.raw(match join {
-                _ if at == 0 => " FROM (",
-                Join::Cross => " CROSS JOIN (",
-                Join::Inner => " INNER JOIN (",
-                Join::Left => " LEFT JOIN (",
-                Join::Right => " RIGHT JOIN (",
-                Join::Full => " FULL JOIN (",
-                Join::Semi => " LEFT SEMI JOIN (",
-                Join::Anti => " LEFT ANTI JOIN (",
-            });
-            out.out.push_str(source);
-            out.raw(") AS ");
-            out.alias('t', at);
-            out.clause(" ON ", on.as_slice());
+            let join = match join {
+                _ if at == 0 => "FROM",
+                Join::Cross => "CROSS JOIN",
+                Join::Inner => "INNER JOIN",
+                Join::Left => "LEFT JOIN",
+                Join::Right => "RIGHT JOIN",
+                Join::Full => "FULL JOIN",
+                Join::Semi => "LEFT SEMI JOIN",
+                Join::Anti => "LEFT ANTI JOIN",
+            };
+            rows += &format!(" {join} ({source}) AS t{at}{}", Writer::plain().clause(" ON ", on.as_slice()));
         }
-        out.clause(" WHERE ", self.filter.as_slice());
+        rows
     }
 }
 
@@ -149,7 +151,7 @@ pub(crate) fn explain(statement: &str) -> String {
 }
 
 pub(crate) fn aggregate(aggregate: &Aggregate) -> Sql {
-    Sql::Rendered(written(|out| out.aggregate_call(aggregate, "")))
+    Sql::Rendered(Writer::plain().aggregate_call(aggregate, ""))
 }
 
 pub(crate) fn window(
@@ -158,19 +160,17 @@ pub(crate) fn window(
     order_by: &[SortKey],
     frame: Option<Frame>,
 ) -> Sql {
-    Sql::Rendered(written(|out| {
-        out.aggregate_call(function, "");
-        out.raw(" OVER (");
-        out.clause("PARTITION BY ", partition_by);
-        out.sort_keys(order_by);
-        if let Some(Frame { is_rows, start, end }) = frame {
-            out.raw(if is_rows { " ROWS BETWEEN " } else { " RANGE BETWEEN " });
-            out.frame_bound(start, "UNBOUNDED PRECEDING");
-            out.raw(" AND ");
-            out.frame_bound(end, "UNBOUNDED FOLLOWING");
-        }
-        out.raw(")");
-    }))
+    let frame = frame.map(|Frame { is_rows, start, end }| {
+        let [start, end] = [frame_bound(start, "PRECEDING"), frame_bound(end, "FOLLOWING")];
+        format!(" {} BETWEEN {start} AND {end}", if is_rows { "ROWS" } else { "RANGE" })
+    });
+    Sql::Rendered(format!(
+        "{} OVER ({}{}{})",
+        Writer::plain().aggregate_call(function, ""),
+        Writer::plain().clause("PARTITION BY ", partition_by),
+        sort_keys(order_by),
+        frame.unwrap_or_default(),
+    ))
 }
 
 /// Converts a query's column from Unix seconds to `DateTime`, which `WITH FILL` can step through by days.
@@ -184,48 +184,31 @@ pub(super) fn as_seconds(select: &str, column: usize) -> String {
 }
 
 fn replaced(select: &str, column: usize, value: &Sql) -> String {
-    format!("SELECT * REPLACE ({} AS c{column}) FROM ({select})", super::text(value))
+    format!("SELECT * REPLACE ({} AS c{column}) FROM ({select})", text(value))
 }
 
-fn written(write: impl FnOnce(&mut Writer<'_>)) -> String {
-    let registry = Registry::default();
-    let mut out = Writer::new(&registry, Layer::Rows);
-    write(&mut out);
-    out.out
+fn sort_keys(keys: &[SortKey]) -> String {
+    let key = |SortKey { sql, descending, nulls_first, fill }: &SortKey| {
+        let mut key = text(sql);
+        key += if *descending { " DESC" } else { "" };
+        key += if *nulls_first { " NULLS FIRST" } else { "" };
+        if let Some(bounds) = fill {
+            key += " WITH FILL";
+            for (keyword, bound) in [" FROM ", " TO ", " STEP "].into_iter().zip(bounds) {
+                key += &Writer::plain().clause(keyword, bound.as_slice());
+            }
+        }
+        key
+    };
+    clause(" ORDER BY ", keys.iter().map(key))
 }
 
-impl Writer<'_> {
-    /// Writes a keyword and a list, unless the list is empty.
-    fn clause(&mut self, keyword: &'static str, parts: &[Sql]) {
-        if !parts.is_empty() {
-            self.raw(keyword);
-            self.list(parts);
-        }
-    }
-
-    fn sort_keys(&mut self, keys: &[SortKey]) {
-        for (at, SortKey { sql, descending, nulls_first, fill }) in keys.iter().enumerate() {
-            self.raw(if at > 0 { ", " } else { " ORDER BY " });
-            self.sql(sql);
-            self.raw(if *descending { " DESC" } else { "" });
-            self.raw(if *nulls_first { " NULLS FIRST" } else { "" });
-            if let Some(bounds) = fill {
-                self.raw(" WITH FILL");
-                for (keyword, bound) in [" FROM ", " TO ", " STEP "].into_iter().zip(bounds) {
-                    self.clause(keyword, bound.as_slice());
-                }
-            }
-        }
-    }
-
-    fn frame_bound(&mut self, offset: Option<i64>, unbounded: &'static str) {
-        match offset {
-            None => self.raw(unbounded),
-            Some(0) => self.raw("CURRENT ROW"),
-            Some(offset) => {
-                self.number(offset.unsigned_abs());
-                self.raw(if offset < 0 { " PRECEDING" } else { " FOLLOWING" });
-            }
-        }
+/// `direction` applies if it is unbounded.
+fn frame_bound(offset: Option<i64>, direction: &str) -> String {
+    match offset {
+        None => format!("UNBOUNDED {direction}"),
+        Some(0) => "CURRENT ROW".to_owned(),
+        Some(offset @ ..0) => format!("{} PRECEDING", offset.unsigned_abs()),
+        Some(offset) => format!("{offset} FOLLOWING"),
     }
 }

@@ -5,7 +5,11 @@ use metaflow_schema::{
     ddl::{ATTRIBUTE_NAMES, RESOURCES},
 };
 
-use super::{Layer, Registry, Sql, Writer, select::Plan};
+use super::{
+    Layer, Registry, Sql, Writer, aliased, commas,
+    select::{Plan, limit},
+    text,
+};
 
 /// A page of a listing.
 #[derive(Debug, Clone, Copy)]
@@ -15,53 +19,40 @@ pub(crate) struct Page {
 }
 
 /// Lists the names in a dictionary table, each with its lowest ID.
-pub(crate) fn dictionary_values(source: &str, [id, name]: [Sql; 2], condition: &Sql, page: Page) -> String {
-    let registry = Registry::default();
-    let mut out = Writer::new(&registry, Layer::Rows);
-    out.value_columns(&id, &name);
-    out.raw(" FROM ");
-    out.out.push_str(source);
-    out.raw(if source == RESOURCES { " FINAL WHERE " } else { " WHERE " });
-    out.sql(condition);
-    out.raw(" GROUP BY c1 ORDER BY c1");
-    out.limit(page.limit, page.offset);
-    out.out
+pub(crate) fn dictionary_values(source: &str, columns: &[Sql; 2], condition: &Sql, page: Page) -> String {
+    let merged = if source == RESOURCES { " FINAL" } else { "" };
+    values(Writer::plain(), columns, &format!("{source}{merged} WHERE {}", text(condition)), page)
 }
 
 /// A query for the distinct values of some keys in the rows that satisfy a condition.
 pub(crate) fn stored_keys(table: &'static Table, keys: &[Sql], condition: &Sql) -> String {
-    distinct_keys(&Registry::default(), table, keys, Some(condition))
+    distinct_keys(Writer::plain(), table, keys, Some(condition))
 }
 
 /// A query for the distinct values of a plan's keys.
 pub(crate) fn planned_keys(plan: &Plan) -> String {
-    distinct_keys(&plan.registry, plan.table, &plan.registry.keys, plan.filter.as_ref())
+    distinct_keys(plan.registry.writer(Layer::Rows), plan.table, &plan.registry.keys, plan.filter.as_ref())
 }
 
-fn distinct_keys(registry: &Registry, table: &'static Table, keys: &[Sql], filter: Option<&Sql>) -> String {
-    let mut out = Writer::new(registry, Layer::Rows);
-    out.raw("SELECT DISTINCT ");
-    out.keys(keys);
-    out.rows(table, filter);
-    out.out
+fn distinct_keys(out: Writer<'_>, table: &'static Table, keys: &[Sql], filter: Option<&Sql>) -> String {
+    out.rows(&format!("SELECT DISTINCT {}", commas(aliased('k', out.each(keys)))), table, filter)
 }
 
-/// Lists the tag values found in rows, given a query for each side's keys. `value` and `display` refer to the
-/// keys in `registry`.
-pub(crate) fn row_values(
-    registry: &Registry,
-    [value, display]: [Sql; 2],
-    sides: &[String],
-    page: Page,
-) -> String {
-    let mut inner = Writer::new(registry, Layer::Rows);
-    inner.out = sides.join(" UNION DISTINCT ");
-    let mut out = Writer::new(registry, Layer::Outer);
-    out.value_columns(&value, &display);
-    out.named_groups(&inner);
-    out.raw(" GROUP BY c1 ORDER BY c1");
-    out.limit(page.limit, page.offset);
-    out.out
+/// Lists the tag values found in rows, given a query for each side's keys. `columns` refer to the keys in
+/// `registry`.
+pub(crate) fn row_values(registry: &Registry, columns: &[Sql; 2], sides: &[String], page: Page) -> String {
+    let out = registry.writer(Layer::Outer);
+    values(out, columns, &format!("({})", out.named_groups(&sides.join(" UNION DISTINCT "))), page)
+}
+
+/// Lists each display name in `rows` with its lowest value.
+fn values(out: Writer<'_>, [value, display]: &[Sql; 2], rows: &str, page: Page) -> String {
+    format!(
+        "SELECT min({}) AS c0, {} AS c1 FROM {rows} GROUP BY c1 ORDER BY c1{}",
+        out.sql(value),
+        out.sql(display),
+        limit(page.limit, page.offset),
+    )
 }
 
 /// Lists the values of a row attribute.
@@ -71,28 +62,19 @@ pub(crate) fn row_attribute_values(
     condition: &Sql,
     page: Page,
 ) -> String {
-    let registry = Registry::default();
-    let mut out = Writer::new(&registry, Layer::Rows);
-    out.raw("SELECT ");
-    out.sql(value);
-    out.raw(" AS c0, c0 AS c1");
-    out.rows(table, Some(condition));
-    out.raw(" GROUP BY c0 ORDER BY c0");
-    out.limit(page.limit, page.offset);
-    out.out
+    let rows =
+        Writer::plain().rows(&format!("SELECT {} AS c0, c0 AS c1", text(value)), table, Some(condition));
+    format!("{rows} GROUP BY c0 ORDER BY c0{}", limit(page.limit, page.offset))
 }
 
 /// Combines the results of [`resource_attributes`] and [`row_attributes`] into rows for `SHOW TAGS`.
 pub(crate) fn attributes(statements: &[String], operators: &str, limit: u64) -> String {
-    let registry = Registry::default();
-    let mut out = Writer::new(&registry, Layer::Rows);
-    out.raw("SELECT name, client, server, name, 'string', category, ");
-    out.sql(&Sql::text(operators));
-    out.raw(", if(category = 'row', '', 'current value, also in old rows') FROM (");
-    out.out.push_str(&statements.join(" UNION ALL "));
-    out.raw(") ORDER BY name");
-    out.limit(limit, 0);
-    out.out
+    format!(
+        "SELECT name, client, server, name, 'string', category, {}, if(category = 'row', '', 'current value, \
+         also in old rows') FROM ({}) ORDER BY name LIMIT {limit}",
+        text(&Sql::text(operators)),
+        statements.join(" UNION ALL "),
+    )
 }
 
 /// Lists the attribute keys in a map column. `name` refers to the key as `attribute`.
@@ -102,47 +84,20 @@ pub(crate) fn row_attributes(
     column: &'static str,
     condition: &Sql,
 ) -> String {
-    let registry = Registry::default();
-    let mut out = Writer::new(&registry, Layer::Rows);
-    out.raw("SELECT ");
-    out.sql(name);
-    out.raw(" AS name, name AS client, name AS server, 'row' AS category FROM ");
-    out.raw("(SELECT DISTINCT arrayJoin(mapKeys(");
-    out.raw(column);
-    out.raw(")) AS attribute");
-    out.rows(table, Some(condition));
-    out.raw(")");
-    out.out
+    let head = format!("SELECT DISTINCT arrayJoin(mapKeys({column})) AS attribute");
+    let keys = Writer::plain().rows(&head, table, Some(condition));
+    format!("SELECT {} AS name, name AS client, name AS server, 'row' AS category FROM ({keys})", text(name))
 }
 
 /// Lists the attribute keys of these resource kinds. `name` refers to the key as `attribute`.
 pub(crate) fn resource_attributes(name: &Sql, kinds: Vec<Sql>, two_sided: bool) -> String {
-    let registry = Registry::default();
-    let mut out = Writer::new(&registry, Layer::Rows);
-    out.raw("SELECT DISTINCT ");
-    out.sql(name);
-    out.raw(if two_sided {
-        " AS name, concat(name, '_0') AS client, concat(name, '_1') AS server"
-    } else {
-        " AS name, name AS client, name AS server"
-    });
-    out.raw(", 'end' AS category FROM (SELECT kind, arrayJoin(names) AS attribute FROM (SELECT kind, ");
-    out.raw(ATTRIBUTE_NAMES);
-    out.raw(" AS names FROM ");
-    out.raw(RESOURCES);
+    let [client, server] = if two_sided { ["concat(name, '_0')", "concat(name, '_1')"] } else { ["name"; 2] };
     // `FINAL` would read every resource that ever existed. A removed name is listed until parts are merged.
-    out.raw(" WHERE ");
-    out.sql(&Sql::In(Box::new(Sql::Column("kind")), kinds));
-    out.raw(" GROUP BY kind, names))");
-    out.out
-}
-
-impl Writer<'_> {
-    fn value_columns(&mut self, value: &Sql, display: &Sql) {
-        self.raw("SELECT min(");
-        self.sql(value);
-        self.raw(") AS c0, ");
-        self.sql(display);
-        self.raw(" AS c1");
-    }
+    format!(
+        "SELECT DISTINCT {} AS name, {client} AS client, {server} AS server, 'end' AS category FROM (SELECT \
+         kind, arrayJoin(names) AS attribute FROM (SELECT kind, {ATTRIBUTE_NAMES} AS names FROM {RESOURCES} \
+         WHERE {} GROUP BY kind, names))",
+        text(name),
+        text(&Sql::In(Box::new(Sql::Column("kind")), kinds)),
+    )
 }

@@ -8,7 +8,7 @@ use metaflow_schema::{
     names::{self, BY_PRIMARY_KEY, Compared, Criterion, DICTIONARY},
 };
 
-use super::{Registry, Sql, Writer, position, text};
+use super::{Registry, Sql, Writer, alias, aliased, aliases, commas, position, text};
 
 /// A lookup of an ID's name or attribute.
 #[derive(Debug, Clone, PartialEq)]
@@ -153,50 +153,43 @@ pub(crate) fn resources(condition: &Sql) -> String {
 }
 
 impl Writer<'_> {
-    /// Writes `FROM` a subquery of groups, with the results of their lookups as `n0`, `n1` and so on. The
-    /// groups' columns are the keys and the partial aggregates in the registry.
+    /// A query for the rows of a subquery of groups, with the results of their lookups as `n0`, `n1` and so
+    /// on. The groups' columns are the keys and the partial aggregates in the registry.
     ///
     /// The groups are collected in a scalar subquery, so that their IDs are known when the names are read,
     /// and one read by primary key serves all lookups. A join would scan the names of the whole kind,
     /// ClickHouse analyzes a materialized CTE again for each reference, and `dictGet` runs a query per block.
-    pub(super) fn named_groups(&mut self, groups: &Writer<'_>) {
+    pub(super) fn named_groups(self, groups: &str) -> String {
         let Registry { keys, aggregates, lookups, omits_names, .. } = self.registry;
         if lookups.is_empty() {
-            return self.from(groups);
+            return groups.to_owned();
         }
         if *omits_names {
             return self.with_lookups(groups, |lookup| Sql::Call("toString", vec![lookup.id.clone()]));
         }
-        let aliases = |prefix, count| (0..count).map(move |at| format!("{prefix}{at}"));
-        let columns: Vec<_> = aliases('k', keys.len()).chain(aliases('a', aggregates.len())).collect();
-        self.raw(" FROM (WITH (SELECT groupArray(tuple(");
-        self.out.push_str(&columns.join(", "));
-        self.raw(")) FROM (");
-        self.out.push_str(&groups.out);
-        self.raw(")) AS all_groups, (");
-        let values = self.names_of_groups();
-        self.raw(") AS all_names SELECT ");
-        for (at, column) in columns.iter().enumerate() {
-            self.sql(&Sql::Variable("one_group").element(at as i128 + 1));
-            self.raw(" AS ");
-            self.out.push_str(column);
-            self.raw(", ");
-        }
-        for (at, lookup) in lookups.iter().enumerate() {
+        let columns = || aliases('k', keys.len()).chain(aliases('a', aggregates.len()));
+        let cells =
+            columns().zip(1..).map(|(column, at)| format!("tupleElement(one_group, {at}) AS {column}"));
+        let (names, values) = self.names_of_groups();
+        let name = |lookup: &Lookup| {
             let array = |at: usize| Sql::Variable("all_names").element(at as i128 + 1);
             let value = values.iter().position(|value| *value == lookup.value()).unwrap_or_default();
-            let arguments = vec![lookup.packed_id(), array(0), array(value + 1), Sql::text("")];
-            self.raw(if at > 0 { ", " } else { "" });
-            self.sql(&Sql::Call("transform", arguments));
-            self.raw(" AS ");
-            self.alias('n', at);
-        }
-        self.raw(" FROM (SELECT arrayJoin(all_groups) AS one_group))");
+            self.sql(&Sql::Call(
+                "transform",
+                vec![lookup.packed_id(), array(0), array(value + 1), Sql::text("")],
+            ))
+        };
+        format!(
+            "WITH (SELECT groupArray(tuple({})) FROM ({groups})) AS all_groups, ({names}) AS all_names \
+             SELECT {} FROM (SELECT arrayJoin(all_groups) AS one_group)",
+            commas(columns()),
+            commas(cells.chain(aliased('n', lookups.iter().map(name)))),
+        )
     }
 
     /// Like [`Self::named_groups`], for any number of rows. They are streamed, and ClickHouse can apply an
     /// outer query's filter to them, but all names that they could have are read.
-    pub(super) fn named_rows(&mut self, rows: &Writer<'_>) {
+    pub(super) fn named_rows(self, rows: &str) -> String {
         if self.registry.omits_names {
             return self.named_groups(rows);
         }
@@ -206,25 +199,17 @@ impl Writer<'_> {
                 [lookup.kind.clone(), lookup.id.clone(), possible_kinds(&lookup.kind), lookup.value()];
             let [kind, id, is_kind, value] = parts.map(Box::new);
             Sql::AttributeOfRow { kind, id, is_kind, value, since }
-        });
+        })
     }
 
-    fn with_lookups(&mut self, rows: &Writer<'_>, result: impl Fn(&Lookup) -> Sql) {
-        self.raw(" FROM (SELECT *");
-        for (at, lookup) in self.registry.lookups.iter().enumerate() {
-            self.raw(", ");
-            self.sql(&result(lookup));
-            self.raw(" AS ");
-            self.alias('n', at);
-        }
-        self.raw(" FROM (");
-        self.out.push_str(&rows.out);
-        self.raw("))");
+    fn with_lookups(self, rows: &str, result: impl Fn(&Lookup) -> Sql) -> String {
+        let results = aliased('n', self.registry.lookups.iter().map(|lookup| self.sql(&result(lookup))));
+        format!("SELECT {} FROM ({rows})", commas(std::iter::once("*".to_owned()).chain(results)))
     }
 
-    /// Writes a query for a tuple of arrays: the [`packed`] IDs in `all_groups`, and each of the returned
-    /// values for them.
-    fn names_of_groups(&mut self) -> Vec<Sql> {
+    /// A query for a tuple of arrays: the [`packed`] IDs in `all_groups`, and each of the returned values for
+    /// them.
+    fn names_of_groups(self) -> (String, Vec<Sql>) {
         let lookups = &self.registry.lookups;
         let of_group = |part: &Sql| match part {
             Sql::Key(at) => Sql::Variable("one_group").element(*at as i128 + 1),
@@ -245,7 +230,7 @@ impl Writer<'_> {
             Sql::Key(at) => self.registry.keys.get(*at).is_some_and(may_be_short_lived),
             kind => may_be_short_lived(kind),
         };
-        self.out.push_str(&if self.registry.may_have_many_pods && lookups.iter().any(is_pod) {
+        let names = if self.registry.may_have_many_pods && lookups.iter().any(is_pod) {
             names::of_many_ids(&arrays, &condition)
         } else if lookups.iter().any(Lookup::has_keys) {
             names::of_ids(&arrays, &condition)
@@ -253,46 +238,37 @@ impl Writer<'_> {
             format!(
                 "SELECT {arrays} FROM (SELECT kind, id, name AS shown FROM {DICTIONARY} WHERE {condition})"
             )
-        });
-        values
+        };
+        (names, values)
     }
 
-    /// Writes a per-row attribute lookup. ClickHouse evaluates the subquery once, although it appears twice,
-    /// and finds each row's value by hash.
+    /// A per-row attribute lookup. ClickHouse evaluates the subquery once, although it appears twice, and
+    /// finds each row's value by hash.
     pub(super) fn attribute_of_row(
-        &mut self,
+        self,
         kind: &Sql,
         id: &Sql,
         is_kind: &Sql,
         value: &Sql,
         since: Option<UsedSince>,
-    ) {
+    ) -> String {
         let source = match since.filter(|_| may_be_short_lived(kind)) {
             Some(since) => &format!("({})", names::of_used_ids(&text(is_kind), since)),
             None => IDS,
         };
-        self.raw("transform(");
-        self.sql(&packed(kind, id));
-        for element in [1, 2] {
-            self.raw(", tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ");
-            self.sql(&packed(&Sql::Column("kind"), &Sql::Column("id")));
-            self.raw(" AS k, ");
-            self.sql(value);
-            self.raw(" AS v FROM ");
-            self.out.push_str(source);
-            self.raw(" WHERE ");
-            self.sql(is_kind);
-            self.raw(" AND v != '')), ");
-            self.number(element);
-            self.raw(")");
-        }
-        self.raw(", '')");
+        let arrays = format!(
+            "(SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT {} AS k, {} AS v FROM {source} WHERE {} \
+             AND v != ''))",
+            self.sql(&packed(&Sql::Column("kind"), &Sql::Column("id"))),
+            self.sql(value),
+            self.sql(is_kind),
+        );
+        let key = self.sql(&packed(kind, id));
+        format!("transform({key}, tupleElement({arrays}, 1), tupleElement({arrays}, 2), '')")
     }
 
-    pub(super) fn lookup(&mut self, lookup: &Lookup) {
-        match self.registry.lookups.iter().position(|known| known == lookup) {
-            Some(at) => self.alias('n', at),
-            None => self.raw("''"),
-        }
+    pub(super) fn lookup(self, lookup: &Lookup) -> String {
+        let at = self.registry.lookups.iter().position(|known| known == lookup);
+        at.map_or_else(|| "''".to_owned(), |at| alias('n', at))
     }
 }

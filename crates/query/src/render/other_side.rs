@@ -9,7 +9,7 @@ use metaflow_counting::{
 };
 use metaflow_schema::tables::{L7_FLOW_LOG, SERVER_AND_PERIOD};
 
-use super::{Layer, Sql, Writer};
+use super::{Registry, Sql, aliased, aliases, commas};
 
 /// Identifies a request on all sides. Without sequence numbers, as over UDP, its port does.
 const REQUEST: &str = "cityHash64(server_key, if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq), request_id, \
@@ -75,23 +75,18 @@ impl OtherSide {
 }
 
 /// Wraps a query for a listing's keys into one in which those from other rows are set.
-pub(super) fn fill(rows: Writer<'_>) -> Writer<'_> {
-    let registry = rows.registry;
+pub(super) fn fill(registry: &Registry, rows: String) -> String {
     if registry.other_side.is_none() && registry.callers.is_none() {
         return rows;
     }
-    let (aliases, mut values): (Vec<_>, Vec<_>) =
-        (0..registry.keys.len()).map(|at| (format!("k{at}"), cell(at))).unzip();
+    let mut values = Vec::from_iter((0..registry.keys.len()).map(cell));
     let others = registry.other_side.map(|it| it.fill(&mut values)).unwrap_or_default();
     let join = registry.callers.map(|it| it.fill(&registry.keys, &mut values)).unwrap_or_default();
-    let mut out = Writer::new(registry, Layer::Rows);
-    out.out = format!(
-        "WITH (SELECT groupArray(tuple({})) FROM ({})) AS listed_rows{others} SELECT {} {EACH}{join}",
-        aliases.join(", "),
-        rows.out,
-        Vec::from_iter(values.iter().zip(&aliases).map(|(it, alias)| format!("{it} AS {alias}"))).join(", "),
-    );
-    out
+    format!(
+        "WITH (SELECT groupArray(tuple({})) FROM ({rows})) AS listed_rows{others} SELECT {} {EACH}{join}",
+        commas(aliases('k', registry.keys.len())),
+        commas(aliased('k', values.into_iter())),
+    )
 }
 
 /// A key of a `listed_row`.

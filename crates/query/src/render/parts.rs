@@ -2,7 +2,7 @@
 
 use metaflow_schema::Table;
 
-use super::{Layer, Registry, Sql, Writer};
+use super::{Layer, Registry, Sql, aliased, commas};
 
 /// As the last of a part's values, this groups its rows by the others.
 pub(crate) const ROW_COUNT: Sql = Sql::Computed("count()");
@@ -18,25 +18,13 @@ pub(crate) struct Part {
     pub(crate) filter: Sql,
 }
 
-impl Writer<'_> {
-    /// Writes `FROM` the union of the parts, whose columns are `i0`, `i1` and so on.
-    pub(super) fn parts(&mut self) {
-        self.raw(" FROM (");
-        for (at, Part { table, registry, values, filter }) in self.registry.parts.iter().enumerate() {
-            let mut part = Writer::new(registry, Layer::Rows);
-            part.raw(if at > 0 { " UNION ALL SELECT " } else { "SELECT " });
-            for (at, value) in values.iter().enumerate() {
-                part.raw(if at > 0 { ", " } else { "" });
-                part.sql(value);
-                part.raw(" AS ");
-                part.alias('i', at);
-            }
-            part.filtered_table(table, Some(filter));
-            if values.last() == Some(&ROW_COUNT) {
-                part.raw(" GROUP BY ALL");
-            }
-            self.out.push_str(&part.out);
-        }
-        self.raw(")");
+impl Part {
+    /// A query whose columns are `i0`, `i1` and so on.
+    pub(super) fn select(&self) -> String {
+        let out = self.registry.writer(Layer::Rows);
+        let head = format!("SELECT {}", commas(aliased('i', out.each(&self.values))));
+        let rows = out.filtered_table(&head, self.table, Some(&self.filter));
+        let group = if self.values.last() == Some(&ROW_COUNT) { " GROUP BY ALL" } else { "" };
+        format!("{head} FROM {rows}{group}")
     }
 }

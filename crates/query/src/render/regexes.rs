@@ -4,7 +4,7 @@
 //! reaches the condition. So patterns are tested by a statement of their own, and the engine's error is
 //! mapped back to a position in the user's text.
 
-use super::{Layer, Registry, Sql, Writer};
+use super::{Sql, text};
 use crate::error::{Error, Position};
 
 /// The distinct regular expressions of a statement, each with the position of its first use.
@@ -14,15 +14,9 @@ pub struct Regexes(Vec<(String, Position)>);
 impl Regexes {
     /// A statement that fails if one of the patterns is invalid. None if there are no patterns.
     pub fn probe(&self) -> Option<String> {
-        if self.0.is_empty() {
-            return None;
-        }
         let test = |(pattern, _): &(String, _)| Sql::Call("match", vec![Sql::text("x"), Sql::text(pattern)]);
-        let registry = Registry::default();
-        let mut out = Writer::new(&registry, Layer::Rows);
-        out.raw("SELECT ");
-        out.sql(&Sql::Array(self.0.iter().map(test).collect()));
-        Some(out.out)
+        (!self.0.is_empty())
+            .then(|| format!("SELECT {}", text(&Sql::Array(self.0.iter().map(test).collect()))))
     }
 
     /// Translates the engine's error for [`Self::probe`]. None if it is not about a pattern.

@@ -3,7 +3,7 @@
 use metaflow_counting::rules::peers;
 use metaflow_schema::epochs::UsedSince;
 
-use super::{Lookup, Sql, counting, other_side, parts};
+use super::{Layer, Lookup, Sql, Writer, counting, other_side, parts};
 
 /// An aggregate function over rows.
 #[derive(Debug, Clone, PartialEq)]
@@ -13,14 +13,6 @@ pub(crate) struct Aggregate {
     pub(crate) combinators: &'static str,
     pub(crate) parameters: Vec<Sql>,
     pub(crate) arguments: Vec<Sql>,
-}
-
-/// How partial results of an aggregate are merged, if that needs no intermediate state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Total {
-    Sum,
-    Min,
-    Max,
 }
 
 /// The keys, aggregates and lookups shared by a statement's expressions.
@@ -56,28 +48,27 @@ pub(crate) struct Registry {
 }
 
 impl Aggregate {
-    pub(crate) fn total(&self) -> Option<Total> {
+    /// One without parameters.
+    pub(crate) fn new(function: &'static str, combinators: &'static str, arguments: Vec<Sql>) -> Self {
+        Self { function, combinators, parameters: vec![], arguments }
+    }
+
+    /// The function that merges its partial results, if that needs no intermediate state.
+    pub(super) fn total(&self) -> Option<&'static str> {
         match self.function {
             _ if self.combinators.contains("ArgMax") => None,
-            "sum" | "count" => Some(Total::Sum),
-            "min" => Some(Total::Min),
-            "max" => Some(Total::Max),
+            "sum" | "count" => Some("sum"),
+            "min" | "max" => Some(self.function),
             _ => None,
         }
     }
 }
 
-impl Total {
-    pub(super) fn function(self) -> &'static str {
-        match self {
-            Self::Sum => "sum",
-            Self::Min => "min",
-            Self::Max => "max",
-        }
-    }
-}
-
 impl Registry {
+    pub(super) fn writer(&self, layer: Layer) -> Writer<'_> {
+        Writer { registry: self, layer }
+    }
+
     /// For expressions on rows whose peers are named.
     pub(crate) fn of_peers(peers: Option<peers::Peers>) -> Self {
         Self { peers, ..Self::default() }
@@ -112,8 +103,7 @@ impl Registry {
     /// Registers a weight of a group in an [`Sql::AggregateOfGroups`]: the sum of a value over its rows.
     pub(crate) fn group_total(&mut self, value: Sql) -> Sql {
         self.aggregates_groups = true;
-        let (parameters, arguments) = (vec![], vec![value]);
-        let total = self.filtered(Aggregate { function: "sum", combinators: "", parameters, arguments });
+        let total = self.filtered(Aggregate::new("sum", "", vec![value]));
         Sql::GroupTotal(position(&mut self.aggregates, total))
     }
 

@@ -1,8 +1,12 @@
 //! Renders a plan as SQL.
 
+use metaflow_counting::sql::table_name;
 use metaflow_schema::{Table, catalog::TagValue};
 
-use super::{Layer, Registry, Sql, Writer, derived};
+use super::{
+    Layer, Registry, Sql, Writer, alias, aliased, aliases, clause, commas, derived, other_side, parts::Part,
+    text,
+};
 use crate::column::ColumnKind;
 
 /// The limit of a query that has none.
@@ -70,18 +74,35 @@ pub(crate) struct Output {
 
 /// Renders the whole statement.
 pub(crate) fn statement(plan: &Plan) -> String {
-    let mut out = layers(plan);
+    let (layer, mut sql) = match (&plan.group, resolves_names(plan)) {
+        (Some(group), false) if has_all_keys(plan, group) && repeats_aggregates(plan) => {
+            (Layer::Groups, shared(plan))
+        }
+        (_, false) => (Layer::Rows, flat(plan)),
+        (Some(group), true) => (Layer::Outer, grouped(plan, group)),
+        (None, true) => (Layer::Outer, listed(plan)),
+    };
     if let Some(limit) = plan.series_limit {
-        out = series_limited(plan, limit, out);
+        sql = series_limited(plan, limit, sql);
     }
     if let Some(fill) = &plan.fill {
-        out = filled(plan, fill, &out);
+        sql = filled(plan, fill, sql);
     }
-    out.order(plan, true);
+    sql += &plan.registry.writer(layer).order(plan, true);
     if !limits_before_lookup(plan) {
-        out.limit(plan.limit, plan.offset);
+        sql += &limit(plan.limit, plan.offset);
     }
-    out.out
+    sql
+}
+
+pub(super) fn limit(limit: u64, offset: u64) -> String {
+    let limit = (limit != UNLIMITED).then(|| format!(" LIMIT {limit}"));
+    limit.into_iter().chain((offset > 0).then(|| format!(" OFFSET {offset}"))).collect()
+}
+
+/// How a query starts.
+pub(super) fn keyword(is_distinct: bool) -> &'static str {
+    if is_distinct { "SELECT DISTINCT" } else { "SELECT" }
 }
 
 /// Whether to sort and limit before resolving names. This applies to row listings that are not ordered by a
@@ -100,27 +121,12 @@ fn resolves_names(plan: &Plan) -> bool {
         || plan.group.iter().flatten().any(|part| !matches!(part, Sql::Key(_)))
 }
 
-/// Renders everything except the final `ORDER BY` and `LIMIT`.
-fn layers(plan: &Plan) -> Writer<'_> {
-    match (&plan.group, resolves_names(plan)) {
-        (Some(group), false) if has_all_keys(plan, group) && repeats_aggregates(plan) => shared(plan),
-        (_, false) => flat(plan),
-        (Some(group), true) => grouped(plan, group),
-        (None, true) => listed(plan),
-    }
-}
-
 /// A single layer, for statements that resolve no names.
-fn flat(plan: &Plan) -> Writer<'_> {
-    let mut out = Writer::new(&plan.registry, Layer::Rows);
-    out.outputs(plan);
-    out.rows(plan.table, plan.filter.as_ref());
-    if let Some(group) = plan.group.as_deref().filter(|group| !group.is_empty()) {
-        out.raw(" GROUP BY ");
-        out.list(group);
-    }
-    out.having(plan);
-    out
+fn flat(plan: &Plan) -> String {
+    let out = plan.registry.writer(Layer::Rows);
+    let rows = out.rows(&out.outputs(plan), plan.table, plan.filter.as_ref());
+    let group = out.clause(" GROUP BY ", plan.group.as_deref().unwrap_or_default());
+    format!("{rows}{group}{}", out.clause(" HAVING ", plan.having.as_slice()))
 }
 
 fn has_all_keys(plan: &Plan, group: &[Sql]) -> bool {
@@ -141,40 +147,25 @@ fn repeats_aggregates(plan: &Plan) -> bool {
 }
 
 /// Like [`flat`], but an inner query has each aggregate once, because ClickHouse analyzes every copy.
-fn shared(plan: &Plan) -> Writer<'_> {
-    let mut out = Writer::new(&plan.registry, Layer::Groups);
-    out.outputs(plan);
-    out.from(&groups_by_id(plan, Writer::aggregate));
-    if let Some(having) = &plan.having {
-        out.raw(" WHERE ");
-        out.sql(having);
-    }
-    out
+fn shared(plan: &Plan) -> String {
+    let out = plan.registry.writer(Layer::Groups);
+    let groups = groups_by_id(plan, Writer::aggregate);
+    format!("{} FROM ({groups}){}", out.outputs(plan), out.clause(" WHERE ", plan.having.as_slice()))
 }
 
-/// The keys and aggregates of the groups of IDs. `aggregate` writes one of the latter.
-fn groups_by_id<'a>(plan: &'a Plan, aggregate: fn(&mut Writer<'a>, usize)) -> Writer<'a> {
-    let mut inner = Writer::new(&plan.registry, Layer::Rows);
-    inner.raw("SELECT ");
-    inner.keys(&plan.registry.keys);
-    for number in 0..plan.registry.aggregates.len() {
-        inner.raw(", ");
-        aggregate(&mut inner, number);
-        inner.raw(" AS ");
-        inner.alias('a', number);
-    }
-    inner.rows(plan.table, plan.filter.as_ref());
-    inner.raw(" GROUP BY ");
-    inner.key_aliases();
-    inner
+/// The keys and aggregates of the groups of IDs. `aggregate` renders one of the latter.
+fn groups_by_id<'a>(plan: &'a Plan, aggregate: fn(Writer<'a>, usize) -> String) -> String {
+    let out = plan.registry.writer(Layer::Rows);
+    let keys = &plan.registry.keys;
+    let aggregates = (0..plan.registry.aggregates.len()).map(|number| aggregate(out, number));
+    let columns = commas(aliased('k', out.each(keys)).chain(aliased('a', aggregates)));
+    let rows = out.rows(&format!("SELECT {columns}"), plan.table, plan.filter.as_ref());
+    format!("{rows} GROUP BY {}", commas(aliases('k', keys.len())))
 }
 
 /// The inner query groups by ID; the outer one resolves names and merges.
-fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
-    let inner = groups_by_id(plan, Writer::partial);
-    let mut out = Writer::new(&plan.registry, Layer::Outer);
-    out.outputs(plan);
-    out.named_groups(&inner);
+fn grouped(plan: &Plan, group: &[Sql]) -> String {
+    let out = plan.registry.writer(Layer::Outer);
     // ClickHouse cannot tell that a grouped ID determines its name, so group by the name too.
     let outputs = plan.outputs.iter().map(|output| (&output.sql, output.looked_up));
     let orders = plan.order.iter().map(|order| (&order.sql, order.looked_up));
@@ -184,136 +175,91 @@ fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
             parts.push(sql);
         }
     }
-    for (at, part) in parts.into_iter().enumerate() {
-        out.raw(if at > 0 { ", " } else { " GROUP BY " });
-        match plan.outputs.iter().position(|output| output.sql == *part) {
-            Some(output) => out.alias('c', output),
-            None => out.sql(part),
-        }
-    }
-    out.having(plan);
-    out
+    let key = |part: &Sql| out.column_or(plan.outputs.iter().position(|output| output.sql == *part), part);
+    format!(
+        "{} FROM ({}){}{}",
+        out.outputs(plan),
+        out.named_groups(&groups_by_id(plan, Writer::partial)),
+        clause(" GROUP BY ", parts.into_iter().map(key)),
+        out.clause(" HAVING ", plan.having.as_slice()),
+    )
 }
 
 /// The inner query selects rows; the outer one resolves names.
-fn listed(plan: &Plan) -> Writer<'_> {
-    let mut inner = Writer::new(&plan.registry, Layer::Rows);
-    // Leaves fewer rows to resolve. The outer query removes the duplicates caused by names with several IDs.
-    inner.raw(if plan.distinct { "SELECT DISTINCT " } else { "SELECT " });
-    inner.keys(&plan.registry.keys);
-    inner.rows(plan.table, plan.filter.as_ref());
+fn listed(plan: &Plan) -> String {
+    let inner = plan.registry.writer(Layer::Rows);
+    // `DISTINCT` leaves fewer rows to resolve. The outer query removes the duplicates caused by names with
+    // several IDs.
+    let head =
+        format!("{} {}", keyword(plan.distinct), commas(aliased('k', inner.each(&plan.registry.keys))));
+    let mut rows = inner.rows(&head, plan.table, plan.filter.as_ref());
     if limits_before_lookup(plan) {
-        inner.order(plan, false);
-        inner.limit(plan.limit, plan.offset);
-        inner = super::other_side::fill(inner);
+        let limited = format!("{rows}{}{}", inner.order(plan, false), limit(plan.limit, plan.offset));
+        rows = other_side::fill(&plan.registry, limited);
     }
-    let mut out = Writer::new(&plan.registry, Layer::Outer);
-    out.outputs(plan);
-    if plan.limit == UNLIMITED && !plan.distinct {
-        out.named_rows(&inner);
-    } else {
-        out.named_groups(&inner);
-    }
-    out
+    let out = plan.registry.writer(Layer::Outer);
+    let is_streamed = plan.limit == UNLIMITED && !plan.distinct;
+    let named = if is_streamed { out.named_rows(&rows) } else { out.named_groups(&rows) };
+    format!("{} FROM ({named})", out.outputs(plan))
 }
 
 /// Keeps the series with the highest peak in their first metric.
-fn series_limited<'a>(plan: &'a Plan, limit: u64, groups: Writer<'a>) -> Writer<'a> {
-    let tags = series_tags(plan);
+fn series_limited(plan: &Plan, limit: u64, groups: String) -> String {
+    let tags = commas(series_tags(plan));
     if tags.is_empty() || plan.group.is_none() {
         return groups;
     }
-    let mut out = Writer::new(&plan.registry, groups.layer);
-    let names = |out: &mut Writer<'a>| {
-        for (at, tag) in tags.iter().enumerate() {
-            out.raw(if at > 0 { ", " } else { "" });
-            out.alias('c', *tag);
-        }
-    };
+    let metric = plan.outputs.iter().position(|output| output.kind == ColumnKind::Metric);
     // Window functions, so that the groups are computed only once.
-    out.raw("SELECT ");
-    out.output_aliases(plan);
-    out.raw(" FROM (SELECT *, dense_rank() OVER (ORDER BY peak DESC, ");
-    names(&mut out);
-    out.raw(") AS place FROM (SELECT *, max(");
-    match plan.outputs.iter().position(|output| output.kind == ColumnKind::Metric) {
-        Some(metric) => out.alias('c', metric),
-        None => out.raw("0"),
-    }
-    out.raw(") OVER (PARTITION BY ");
-    names(&mut out);
-    out.raw(") AS peak");
-    out.from(&groups);
-    out.raw(")) WHERE place <= ");
-    out.number(limit);
-    out
+    format!(
+        "SELECT {} FROM (SELECT *, dense_rank() OVER (ORDER BY peak DESC, {tags}) AS place FROM (SELECT *, \
+         max({}) OVER (PARTITION BY {tags}) AS peak FROM ({groups}))) WHERE place <= {limit}",
+        commas(aliases('c', plan.outputs.len())),
+        Writer::plain().column_or(metric, &Sql::Integer(0)),
+    )
 }
 
 /// The selected columns that identify a series.
-fn series_tags(plan: &Plan) -> Vec<usize> {
-    let is_key = |at: &usize| {
-        let output = &plan.outputs[*at];
-        output.kind == ColumnKind::Tag && !output.sql.has_aggregate()
-    };
-    (0..plan.outputs.len()).filter(is_key).collect()
+fn series_tags(plan: &Plan) -> impl Iterator<Item = String> {
+    let is_key = |output: &Output| output.kind == ColumnKind::Tag && !output.sql.has_aggregate();
+    (0..plan.outputs.len()).filter(move |at| is_key(&plan.outputs[*at])).map(|at| alias('c', at))
 }
 
 /// Adds the empty time buckets to each series.
-fn filled<'a>(plan: &'a Plan, fill: &Fill, series: &Writer<'a>) -> Writer<'a> {
-    let mut out = Writer::new(&plan.registry, series.layer);
-    out.raw("SELECT ");
-    out.output_aliases(plan);
-    out.raw(" FROM (");
-    let start = out.out.len();
-    match &fill.zone {
-        Some(zone) => out.out.push_str(&derived::as_date_time(&series.out, fill.output, zone)),
-        None => out.out.push_str(&series.out),
+fn filled(plan: &Plan, fill: &Fill, mut series: String) -> String {
+    let bound = |second: i64| match &fill.zone {
+        Some(zone) => text(&Sql::Call("toDateTime", vec![Sql::Integer(second.into()), Sql::text(zone)])),
+        None => second.to_string(),
+    };
+    if let Some(zone) = &fill.zone {
+        series = derived::as_date_time(&series, fill.output, zone);
     }
-    out.raw(" ORDER BY ");
     // ClickHouse fills separately for each value of the sort keys that precede the time, that is, per series.
-    for tag in series_tags(plan) {
-        out.alias('c', tag);
-        out.raw(", ");
-    }
-    out.alias('c', fill.output);
-    out.raw(" WITH FILL");
-    if let Some((from, to)) = fill.range {
-        for (keyword, second) in [(" FROM ", from), (" TO ", to)] {
-            out.raw(keyword);
-            let second = Sql::Integer(second.into());
-            out.sql(&match &fill.zone {
-                Some(zone) => Sql::Call("toDateTime", vec![second, Sql::text(zone)]),
-                None => second,
-            });
-        }
-    }
-    out.raw(" STEP ");
-    out.sql(&fill.step);
+    let mut filled = format!(
+        "{series} ORDER BY {} WITH FILL{} STEP {}",
+        commas(series_tags(plan).chain([alias('c', fill.output)])),
+        fill.range.map(|(from, to)| format!(" FROM {} TO {}", bound(from), bound(to))).unwrap_or_default(),
+        text(&fill.step),
+    );
     if fill.zone.is_some() {
-        let days = out.out.split_off(start);
-        out.out.push_str(&derived::as_seconds(&days, fill.output));
+        filled = derived::as_seconds(&filled, fill.output);
     }
-    out.raw(")");
-    out
+    format!("SELECT {} FROM ({filled})", commas(aliases('c', plan.outputs.len())))
 }
 
 impl Writer<'_> {
-    fn outputs(&mut self, plan: &Plan) {
-        self.raw(if plan.distinct { "SELECT DISTINCT " } else { "SELECT " });
+    /// The select list of the result.
+    fn outputs(self, plan: &Plan) -> String {
         let nulls = plan.fill.as_ref().is_some_and(|fill| fill.null);
-        for (at, output) in plan.outputs.iter().enumerate() {
-            self.raw(if at > 0 { ", " } else { "" });
-            let nullable = nulls && output.kind == ColumnKind::Metric && !self.is_histogram(&output.sql);
-            self.raw(if nullable { "toNullable(" } else { "" });
-            self.sql(&output.sql);
-            self.raw(if nullable { ")" } else { "" });
-            self.raw(" AS ");
-            self.alias('c', at);
-        }
+        let value = |Output { sql, kind, .. }: &Output| {
+            let is_nullable = nulls && *kind == ColumnKind::Metric && !self.is_histogram(sql);
+            if is_nullable { format!("toNullable({})", self.sql(sql)) } else { self.sql(sql) }
+        };
+        format!("{} {}", keyword(plan.distinct), commas(aliased('c', plan.outputs.iter().map(value))))
     }
 
     /// Whether the expression is a histogram: an array, which cannot be null.
-    fn is_histogram(&self, sql: &Sql) -> bool {
+    fn is_histogram(self, sql: &Sql) -> bool {
         match sql {
             Sql::Aggregate(number) => self.registry.aggregates[*number].function == "histogram",
             Sql::Call("arrayReduce", arguments) => {
@@ -323,93 +269,35 @@ impl Writer<'_> {
         }
     }
 
-    fn output_aliases(&mut self, plan: &Plan) {
-        for at in 0..plan.outputs.len() {
-            self.raw(if at > 0 { ", " } else { "" });
-            self.alias('c', at);
-        }
+    /// The alias of a result column, or else an expression.
+    fn column_or(self, output: Option<usize>, sql: &Sql) -> String {
+        output.map_or_else(|| self.sql(sql), |output| alias('c', output))
     }
 
-    pub(super) fn keys(&mut self, keys: &[Sql]) {
-        for (at, key) in keys.iter().enumerate() {
-            self.raw(if at > 0 { ", " } else { "" });
-            self.sql(key);
-            self.raw(" AS ");
-            self.alias('k', at);
-        }
+    /// Completes the select list `head` with `FROM` and `WHERE`.
+    pub(super) fn rows(self, head: &str, table: &'static Table, filter: Option<&Sql>) -> String {
+        let rows = match &self.registry.parts[..] {
+            [] => self.series_rows(table, filter).unwrap_or_else(|| self.filtered_table(head, table, filter)),
+            parts => format!("({})", Vec::from_iter(parts.iter().map(Part::select)).join(" UNION ALL ")),
+        };
+        format!("{head} FROM {rows}")
     }
 
-    fn key_aliases(&mut self) {
-        for at in 0..self.registry.keys.len() {
-            self.raw(if at > 0 { ", " } else { "" });
-            self.alias('k', at);
-        }
-    }
-
-    pub(super) fn from(&mut self, inner: &Writer<'_>) {
-        self.raw(" FROM (");
-        self.out.push_str(&inner.out);
-        self.raw(")");
-    }
-
-    pub(super) fn rows(&mut self, table: &'static Table, filter: Option<&Sql>) {
-        if !self.registry.parts.is_empty() {
-            return self.parts();
-        }
-        if self.series_rows(table, filter) {
-            return;
-        }
-        self.filtered_table(table, filter);
-    }
-
-    pub(super) fn filtered_table(&mut self, table: &'static Table, filter: Option<&Sql>) {
-        if self.rows_with_spans(table, filter) {
-            return;
-        }
-        self.raw(" FROM ");
-        self.table(table);
-        if let Some(filter) = filter {
-            self.raw(" WHERE ");
-            self.sql(filter);
-        }
-    }
-
-    fn having(&mut self, plan: &Plan) {
-        if let Some(having) = &plan.having {
-            self.raw(" HAVING ");
-            self.sql(having);
-        }
+    /// What follows `FROM` after the select list `head`.
+    pub(super) fn filtered_table(self, head: &str, table: &'static Table, filter: Option<&Sql>) -> String {
+        self.rows_with_spans(head, table, filter).unwrap_or_else(|| {
+            table_name(table) + &clause(" WHERE ", filter.into_iter().map(|filter| self.sql(filter)))
+        })
     }
 
     /// Renders `ORDER BY`. `outputs` indicates that the result column aliases are in scope.
-    fn order(&mut self, plan: &Plan, outputs: bool) {
-        for (at, order) in plan.order.iter().enumerate() {
-            self.raw(if at > 0 { ", " } else { " ORDER BY " });
+    fn order(self, plan: &Plan, outputs: bool) -> String {
+        let key = |order: &Ordering| {
+            let column = self.column_or(order.output.filter(|_| outputs), &order.sql);
             let direction = if order.descending { " DESC" } else { "" };
-            let column = |out: &mut Self| match order.output.filter(|_| outputs) {
-                Some(output) => out.alias('c', output),
-                None => out.sql(&order.sql),
-            };
-            if order.by_number {
-                self.raw("toFloat64OrNull(");
-                column(self);
-                self.raw(")");
-                self.raw(direction);
-                self.raw(", ");
-            }
-            column(self);
-            self.raw(direction);
-        }
-    }
-
-    pub(super) fn limit(&mut self, limit: u64, offset: u64) {
-        if limit != UNLIMITED {
-            self.raw(" LIMIT ");
-            self.number(limit);
-        }
-        if offset > 0 {
-            self.raw(" OFFSET ");
-            self.number(offset);
-        }
+            let number = order.by_number.then(|| format!("toFloat64OrNull({column}){direction}, "));
+            format!("{}{column}{direction}", number.unwrap_or_default())
+        };
+        clause(" ORDER BY ", plan.order.iter().map(key))
     }
 }

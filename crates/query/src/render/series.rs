@@ -7,6 +7,7 @@
 //! Stale markers and resent samples are hidden unless the statement uses `value_bits`. Such a statement
 //! reads `series` only if it needs a column from there.
 
+use metaflow_counting::sql::table_name;
 use metaflow_schema::{
     Table,
     metrics::VALUE_BITS,
@@ -36,7 +37,7 @@ impl Terms {
             if let Some(days) = whole_days(term) {
                 terms.series.push(days);
                 terms.range.push(term.clone());
-            } else if contains(term, is_about_sample) {
+            } else if term.contains(is_about_sample) {
                 terms.rest.push(term.clone());
             } else {
                 terms.series.push(packed_ids(term.clone()));
@@ -47,71 +48,58 @@ impl Terms {
 }
 
 impl Writer<'_> {
-    /// Writes `FROM` and `WHERE` if the table is `series` or `samples`, and returns whether it is.
-    pub(super) fn series_rows(&mut self, table: &Table, filter: Option<&Sql>) -> bool {
+    /// What follows `FROM`, if the table is `series` or `samples`.
+    pub(super) fn series_rows(self, table: &Table, filter: Option<&Sql>) -> Option<String> {
         if !std::ptr::eq(table, &SERIES) && !std::ptr::eq(table, &SAMPLES) {
-            return false;
+            return None;
         }
         let Terms { range, series, rest } = Terms::new(filter);
         let (series, rest) = (Sql::all(series), Sql::all(rest));
-        if std::ptr::eq(table, &SERIES) {
-            self.raw(" FROM (SELECT *");
-            self.matching_series(&series);
+        let rows = if std::ptr::eq(table, &SERIES) {
             // In the order of the primary key, ClickHouse need not hold all rows, and can stop at a limit.
-            self.raw(" ORDER BY metric, series_id, time DESC LIMIT 1 BY series_id");
-            self.raw(NO_READ_AHEAD);
-            self.raw(")");
+            let latest = "ORDER BY metric, series_id, time DESC LIMIT 1 BY series_id";
+            format!("SELECT * {} {latest}{NO_READ_AHEAD}", self.matching_series(&series))
         } else {
-            self.samples(&Sql::all(range), &series, &rest);
-        }
-        self.raw(" WHERE ");
-        self.sql(&rest);
-        true
+            self.samples(&Sql::all(range), &series, &rest)
+        };
+        Some(format!("({rows}) WHERE {}", self.sql(&rest)))
     }
 
-    fn samples(&mut self, range: &Sql, series: &Sql, rest: &Sql) {
+    fn samples(self, range: &Sql, series: &Sql, rest: &Sql) -> String {
         let registry = self.registry;
         let uses = |is_match: fn(&Sql) -> bool| {
-            registry.keys.iter().chain(registry.arguments()).chain([rest]).any(|sql| contains(sql, is_match))
+            registry.keys.iter().chain(registry.arguments()).chain([rest]).any(|sql| sql.contains(is_match))
         };
         let is_raw = uses(|part| *part == Sql::Computed(VALUE_BITS));
-        self.raw(" FROM (SELECT * FROM (SELECT *, toDate(time) AS day FROM ");
-        self.table(&SAMPLES);
-        if is_raw {
-            self.raw(" WHERE ");
+        let is_live = Sql::Computed(VALUE_BITS).not_equals(Sql::Integer(STALE_MARKER_BITS.into()));
+        let mut samples = format!(
+            "SELECT *, toDate(time) AS day FROM {} {} {} AND ",
+            table_name(&SAMPLES),
+            if is_raw { "WHERE".to_owned() } else { format!("FINAL WHERE {} AND", self.sql(&is_live)) },
+            self.sql(range),
+        );
+        let matching = self.matching_series(series);
+        if is_raw && !series.contains(is_series_column) {
+            samples += &self.sql(series);
         } else {
-            self.raw(" FINAL WHERE ");
-            self.sql(&Sql::Computed(VALUE_BITS).not_equals(Sql::Integer(STALE_MARKER_BITS.into())));
-            self.raw(" AND ");
-        }
-        self.sql(range);
-        self.raw(" AND ");
-        if is_raw && !contains(series, is_series_column) {
-            self.sql(series);
-        } else {
-            self.raw("(metric_key, series_id) IN (SELECT metric_key, series_id");
-            self.matching_series(series);
-            self.raw(")");
+            samples += &format!("(metric_key, series_id) IN (SELECT metric_key, series_id {matching})");
         }
         if !is_raw && registry.is_distributed {
             // `FINAL` applies within each shard, and a sender may have retried through another one.
-            self.raw(" ORDER BY metric_key, series_id, time");
-            self.raw(" LIMIT 1 BY metric_key, series_id, time, push_key");
+            samples +=
+                " ORDER BY metric_key, series_id, time LIMIT 1 BY metric_key, series_id, time, push_key";
         }
-        self.raw(") AS g");
-        if !is_raw || uses(is_series_column) {
-            self.raw(" INNER JOIN (SELECT * EXCEPT (time, metric_key), toDate(time) AS day");
-            self.matching_series(series);
-            self.raw(" ORDER BY time DESC LIMIT 1 BY series_id, day) AS n USING (series_id, day)");
+        if is_raw && !uses(is_series_column) {
+            return format!("SELECT * FROM ({samples}) AS g");
         }
-        self.raw(")");
+        format!(
+            "SELECT * FROM ({samples}) AS g INNER JOIN (SELECT * EXCEPT (time, metric_key), toDate(time) AS \
+             day {matching} ORDER BY time DESC LIMIT 1 BY series_id, day) AS n USING (series_id, day)"
+        )
     }
 
-    fn matching_series(&mut self, condition: &Sql) {
-        self.raw(" FROM ");
-        self.table(&SERIES);
-        self.raw(" WHERE ");
-        self.sql(condition);
+    fn matching_series(self, condition: &Sql) -> String {
+        format!("FROM {} WHERE {}", table_name(&SERIES), self.sql(condition))
     }
 }
 
@@ -135,10 +123,4 @@ fn is_about_sample(part: &Sql) -> bool {
 
 fn is_series_column(part: &Sql) -> bool {
     matches!(part, Sql::Column(name) if SAMPLES.columns().iter().all(|own| own.name != *name))
-}
-
-fn contains(sql: &Sql, is_match: fn(&Sql) -> bool) -> bool {
-    let mut found = false;
-    sql.walk(&mut |part| found |= is_match(part));
-    found
 }

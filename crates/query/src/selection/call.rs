@@ -142,7 +142,7 @@ impl Expr {
     /// # Panics
     ///
     /// If the function is not in the allowlist.
-    pub fn call(function: &'static str, arguments: impl IntoIterator<Item = Self>) -> Self {
+    pub fn call(function: &str, arguments: impl IntoIterator<Item = Self>) -> Self {
         let function = Function::find(SCALARS, function).expect("the function is in the allowlist");
         Callee::Scalar(function).with(arguments.into_iter().collect(), Position::NONE)
     }

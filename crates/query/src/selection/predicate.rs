@@ -53,6 +53,14 @@ impl Predicate {
         Self::Not(Box::new(self))
     }
 
+    /// Its top-level `AND` terms.
+    pub(crate) fn terms(&self) -> Vec<&Self> {
+        match self {
+            Self::All(terms) => terms.iter().flat_map(Self::terms).collect(),
+            _ => vec![self],
+        }
+    }
+
     /// The conjunction of `earlier` and this predicate. Repeated use does not add depth.
     pub(crate) fn after(self, earlier: Option<Self>) -> Self {
         match earlier {

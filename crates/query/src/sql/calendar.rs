@@ -87,12 +87,7 @@ impl Clock {
             ("tostartofhour", [moment]) => self.truncated(moment, Unit::Hour),
             ("tostartofday", [moment]) => self.truncated(moment, Unit::Day),
             (_, [moment, Constant::Text(zone)]) => {
-                let request = Request {
-                    database: None,
-                    now_seconds: self.now_seconds,
-                    timezone: Some(zone),
-                    is_distributed: false,
-                };
+                let request = Request { timezone: Some(zone), ..Request::at(self.now_seconds) };
                 let there = Self::new(&request).ok().filter(|_| !zone.is_empty())?;
                 there.function(name, std::slice::from_ref(moment))
             }

@@ -156,16 +156,7 @@ fn tag_row(family: &LogicalTable, tag: &Tag) -> Vec<Value> {
     };
     let (kind, operators) = tag_type(tag);
     let category = if tag.side.is_empty() && family.two_sided { "row" } else { "end" };
-    vec![
-        text(&tag.base),
-        text(&client),
-        text(&server),
-        text(&tag.base),
-        text(kind),
-        text(category),
-        text(operators),
-        text(tag.doc),
-    ]
+    [tag.base.as_str(), &client, &server, &tag.base, kind, category, operators, tag.doc].map(text).into()
 }
 
 /// A tag's type, and the operators that it supports.
@@ -174,12 +165,10 @@ fn tag_type(tag: &Tag) -> (&'static str, &'static str) {
         TagValue::Number { .. } | TagValue::Micros { .. } | TagValue::Time => {
             ("int", "=,!=,<,<=,>,>=,in,not in")
         }
-        TagValue::Enum { .. } => ("int_enum", "=,!=,in,not in,like,not like,regexp,not regexp"),
-        TagValue::EnumName { .. } => ("string_enum", "=,!=,in,not in,like,not like,regexp,not regexp"),
+        TagValue::Enum { .. } => ("int_enum", TEXT_OPERATORS),
+        TagValue::EnumName { .. } => ("string_enum", TEXT_OPERATORS),
         TagValue::Address { .. } => ("ip", "=,!=,<,<=,>,>=,in,not in,like,not like,regexp,not regexp"),
-        TagValue::Name { .. } | TagValue::TypedName { .. } => {
-            ("resource", "=,!=,in,not in,like,not like,regexp,not regexp")
-        }
+        TagValue::Name { .. } | TagValue::TypedName { .. } => ("resource", TEXT_OPERATORS),
         TagValue::Internet { .. } => ("bool", "=,!="),
         TagValue::RowId => ("string", "=,!=,in,not in"),
         TagValue::Text { .. } | TagValue::Map { .. } => ("string", TEXT_OPERATORS),

@@ -32,12 +32,8 @@ impl Aggregates<'_> {
             };
             return self.sampled(quantile, "quantileExact", vec![Sql::Float(level)], metric);
         };
-        let quantiles = Aggregate {
-            function: "quantilesExactWeighted",
-            combinators: "ArrayIf",
-            parameters: vec![],
-            arguments: vec![latencies, counts, positive(all)],
-        };
+        let quantiles =
+            Aggregate::new("quantilesExactWeighted", "ArrayIf", vec![latencies, counts, positive(all)]);
         up_to(self.registry.quantile(quantiles, level), maximum)
     }
 
@@ -46,8 +42,9 @@ impl Aggregates<'_> {
         let Some((Histogram { latencies, all, .. }, maximum)) = histogram else {
             return self.sampled("min", "", vec![], metric);
         };
-        let least = plain("min", vec![Sql::Call("arrayMin", vec![latencies]), positive(all)]);
-        up_to(self.registry.aggregate(Aggregate { combinators: "OrNullIf", ..least }), maximum)
+        let least =
+            Aggregate::new("min", "OrNullIf", vec![Sql::Call("arrayMin", vec![latencies]), positive(all)]);
+        up_to(self.registry.aggregate(least), maximum)
     }
 
     /// ClickHouse has no weighted standard deviation.
@@ -60,8 +57,8 @@ impl Aggregates<'_> {
             let count = Sql::Call("toFloat64", vec![Sql::Variable("n")]);
             let term = factors.fold(count, |term, factor| Sql::Infix("*", vec![term, factor]));
             let each = vec![Sql::Lambda(&["d", "n"], Box::new(term)), latencies.clone(), counts.clone()];
-            let sum = plain("sum", vec![Sql::Call("arraySum", each), positive(all.clone())]);
-            self.registry.aggregate(Aggregate { combinators: "If", ..sum })
+            let sum = Aggregate::new("sum", "If", vec![Sql::Call("arraySum", each), positive(all.clone())]);
+            self.registry.aggregate(sum)
         });
         let mean = Sql::Call("pow", vec![sum.divided_by(count.clone()), Sql::Integer(2)]);
         // Rounding can make a variance of 0 negative.
@@ -132,8 +129,8 @@ impl Aggregates<'_> {
 
     /// The latencies and the counts of a group's histogram.
     fn merged(&mut self, Histogram { latencies, counts, all }: Histogram) -> [Sql; 2] {
-        let sums = plain("sumMappedArrays", vec![latencies, counts, positive(all)]);
-        let sums = self.registry.aggregate(Aggregate { combinators: "If", ..sums });
+        let sums = Aggregate::new("sumMappedArrays", "If", vec![latencies, counts, positive(all)]);
+        let sums = self.registry.aggregate(sums);
         [sums.clone().element(1), sums.element(2)]
     }
 

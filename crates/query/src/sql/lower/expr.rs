@@ -9,7 +9,6 @@ use sqlparser::ast::{
 use super::Lowerer;
 use crate::{
     error::{Error, Position},
-    functions::{Function, SCALARS},
     render::derived::VARIABLES,
     selection::{
         Arithmetic, Expr, ExprKind, Literal, Operator,
@@ -91,9 +90,8 @@ impl Term {
 }
 
 /// A call of a function that is known to be in the allowlist.
-pub(super) fn scalar(name: &str, arguments: Vec<Expr>, at: Position) -> Expr {
-    let function = Function::find(SCALARS, name).expect("the lowering only names allowed functions");
-    Callee::Scalar(function).with(arguments, at)
+pub(super) fn scalar(name: &str, arguments: Vec<Expr>, position: Position) -> Expr {
+    Expr { position, ..Expr::call(name, arguments) }
 }
 
 pub(super) fn values(terms: Vec<Term>) -> Result<Vec<Expr>, Error> {
