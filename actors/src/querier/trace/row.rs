@@ -15,8 +15,9 @@ use super::StoredSpan;
 
 macro_rules! row {
     ($( $(#[$meta:meta])* $field:ident: $type:ty = $column:expr, )+ ; $( $name:ident, )+) => {
-        /// One row of `l7_flow_log`, or a span in that form.
+        /// One row of `l7_flow_log`, or a span in that form. Lookups read only its first columns.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
+        #[serde(default)]
         pub struct Row {
             $( $(#[$meta])* pub $field: $type, )+
             $( #[serde(skip_deserializing)] pub $name: String, )+
@@ -53,82 +54,63 @@ row! {
     #[serde(skip_serializing)]
     protocol_number: u8 = field("l7_protocol"),
     // The rest is fetched once, after the rows are known.
-    #[serde(default)]
     flow_id: u64 = field("flow_id"),
-    #[serde(default)]
     request_id: u64 = field("request_id"),
-    #[serde(default)]
     signal_source: u8 = field("signal_source"),
-    #[serde(default)]
     syscall_thread_0: u32 = field("syscall_thread_0"),
-    #[serde(default)]
     syscall_thread_1: u32 = field("syscall_thread_1"),
-    #[serde(default)]
     syscall_coroutine_0: u64 = field("syscall_coroutine_0"),
-    #[serde(default)]
     syscall_coroutine_1: u64 = field("syscall_coroutine_1"),
-    #[serde(default)]
     syscall_trace_source: u8 = field("syscall_trace_source"),
-    #[serde(default)]
     l7_type: u8 = field("l7_type"),
-    #[serde(default)]
     response_status: u8 = field("response_status"),
-    #[serde(default)]
     response_code: i32 = field("response_code"),
-    #[serde(default)]
     client_port: u16 = field("client_port"),
-    #[serde(default)]
     server_port: u16 = field("server_port"),
-    #[serde(default)]
     pid_0: u32 = field("pid_0"),
-    #[serde(default)]
     pid_1: u32 = field("pid_1"),
-    #[serde(default)]
     auto_service_id_0: u32 = field("auto_service_id_0"),
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     ip_0: String = field("ip_0"),
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     ip_1: String = field("ip_1"),
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     span_id: String = field("span_id"),
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     parent_span_id: String = field("parent_span_id"),
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     l7_protocol: String = field("l7_protocol").enum_name(),
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     request_resource: String = field("request_resource"),
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     response_exception: String = field("response_exception"),
     /// Attributes without a dedicated column, as JSON.
-    #[serde(default, deserialize_with = "text")]
+    #[serde(deserialize_with = "text")]
     attribute: String = field("attribute"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     request_type_id: u64 = field("request_type_id"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     request_domain_id: u64 = field("request_domain_id"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     endpoint_id: u64 = field("endpoint_id"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     auto_service_type_0: u8 = field("auto_service_type_0"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     auto_instance_type_0: u8 = field("auto_instance_type_0"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     auto_instance_id_0: u32 = field("auto_instance_id_0"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     auto_instance_type_1: u8 = field("auto_instance_type_1"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     auto_instance_id_1: u32 = field("auto_instance_id_1"),
-    #[serde(default)]
     interface_index: u32 = field("interface_index"),
-    #[serde(default)]
     tunnel_type: u8 = field("tunnel_type"),
-    #[serde(default)]
     tunnel_id: u32 = field("tunnel_id"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     host_id_0: u32 = field("host_id_0"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     host_id_1: u32 = field("host_id_1"),
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     sampled_out: u32 = field("sampled_out"),
     // Resolved tag values; see `names`.
     ;
