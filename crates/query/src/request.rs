@@ -16,7 +16,7 @@ pub struct Request<'a> {
     pub now_seconds: u32,
     /// IANA time zone (e.g. `Europe/Berlin`) for dates without an offset. `None` means UTC.
     pub timezone: Option<&'a str>,
-    /// Whether the statement may be [`distributed`] over shards.
+    /// Whether the statement may be [`crate::distributed`] over shards.
     pub is_distributed: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Tracks rows that were inserted into closed minutes, so that queries can say so until the job has them.
 //!
 //! Each node knows its own, and reports the first of their minutes on a server. Probes bring that to the
-//! other nodes, and to the same one after a restart.
+//! other nodes within about three seconds, and to the same one after a restart.
 
 use std::{
     collections::BTreeMap,

@@ -23,7 +23,8 @@ const NODES_MAX: usize = 100_000;
 /// RE2 instructions of all patterns together. ClickHouse compiles patterns without checking for timeouts or
 /// cancellation, and needs a fraction of a second for this many.
 const REGEX_SIZE_MAX: usize = 200_000;
-/// Patterns that only help an index. ClickHouse analyzes each, and tests it against every block.
+/// Patterns that only help an index. ClickHouse analyzes each, and tests it against every block. This is
+/// enough for about four words in an alphabet such as Cyrillic, and further ones get no help.
 const SPELLINGS_MAX: usize = 200;
 /// A lookup of resources by name repeats the names three times, and once more for display names.
 const NAME_COPIES: usize = 4;
