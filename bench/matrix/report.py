@@ -8,8 +8,8 @@ from model import PEERS
 HEADER = ["gap", "CPU", "engine", "first", "wall", *PEERS, "size", "interface", "what"]
 NUMBER_COLUMNS = len(HEADER) - 2
 LEGEND = """\
-Milliseconds. CPU is that of node and engine in the cheapest run, and first in the first. Peers have CPU too.
-The gap is our CPU time divided by the best peer's (goal: 0.5). Sizes are multiples of the usual input.
+Milliseconds. CPU is the time of node and engine in the cheapest run, and "first" in the first run.
+The gap is that divided by the best peer's CPU time (goal: 0.5). Sizes are multiples of the usual input.
 """
 
 

@@ -36,7 +36,7 @@ cmd_bench() {
             "${run[@]}" "$@"
         } | tee "bench/${result:-$name.txt}" || fail "$name" "see the output above"
     done
-    if [[ intake = *"$part"* ]]; then bench_intake "$@"; fi
+    if [[ matrix = *"$part"* ]]; then bench_matrix "$@"; fi
     if [[ java_agent = *"$part"* ]]; then bench_java_agent; fi
     if [[ budgets = *"$part"* ]]; then check_budgets; fi
     if [[ idle = *"$part"* ]]; then bench_idle; fi

@@ -50,17 +50,6 @@ setup_prometheus() {
     [ -n "$mirror" ] && logged "fetch Prometheus and vmagent" install_prometheus "$mirror"
 }
 
-# bench_intake [SCALE]: measures the receivers beside Prometheus and VictoriaMetrics.
-bench_intake() {
-    setup_prometheus || { skip intake "it needs Debian's packages" && return; }
-    cmd_build
-    cmd_engine
-    {
-        printf '%s, commit %s\n\n' "$(describe_processor)" "$(git rev-parse --short HEAD)"
-        /usr/bin/python3 -u bench/intake.py "$CARGO_TARGET_DIR/release/metaflow" "$SENDERS/bin" "$@"
-    } | tee bench/intake.txt || fail "intake" "see the output above"
-}
-
 # --- helpers for test cases ---
 
 # Puts the senders on the PATH, and points them at the node on HTTP_PORT and GRPC_PORT.
