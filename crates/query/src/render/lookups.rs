@@ -257,8 +257,8 @@ impl Writer<'_> {
             None => IDS,
         };
         let arrays = format!(
-            "(SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT {} AS k, {} AS v FROM {source} WHERE {} \
-             AND v != ''))",
+            "(SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT {} AS k, {} AS v FROM {source} \
+             WHERE {} AND v != ''))",
             self.sql(&packed(&Sql::Column("kind"), &Sql::Column("id"))),
             self.sql(value),
             self.sql(is_kind),
