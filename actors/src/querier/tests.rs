@@ -52,6 +52,10 @@ impl QueryBackend for Arc<FakeBackend> {
 }
 
 impl Querier<Arc<FakeBackend>> {
+    fn submit_for_rows(&self, sql: &str, limits: &Limits) -> Result<Body, Error> {
+        self.submit(sql, limits, rows::FORMAT)
+    }
+
     async fn all_rows(&self, sql: &str) -> Result<Vec<Value>, Error> {
         self.query(sql, &NOW).await?.collect().await
     }
@@ -103,10 +107,10 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
     let executions = || querier.source.queries.lock().unwrap().len();
     let gate = querier.source.gate.write().await;
     let missing = MissingShards::default();
-    let [first, unread] = [(); 2].map(|()| querier.submit("a", &LIMITS).unwrap());
-    let last = querier.recording(&missing).submit("a", &LIMITS).unwrap();
-    let rule = querier.for_rule(Principal::system()).submit("a", &LIMITS).unwrap();
-    let other = querier.submit("a", &Limits { rows: 1 }).unwrap();
+    let [first, unread] = [(); 2].map(|()| querier.submit_for_rows("a", &LIMITS).unwrap());
+    let last = querier.recording(&missing).submit_for_rows("a", &LIMITS).unwrap();
+    let rule = querier.for_rule(Principal::system()).submit_for_rows("a", &LIMITS).unwrap();
+    let other = querier.submit_for_rows("a", &Limits { rows: 1 }).unwrap();
     until("the rule runs apart, and other limits wait", &|| {
         executions() == 2 && querier.admission.waiting() == 1
     })
@@ -115,7 +119,7 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
     assert_eq!(read(last).await.unwrap(), BODY, "a reader that stalls delays no other");
     assert_eq!(missing.names(), ["us".to_owned()].into());
     assert_eq!(querier.admission.running(), 1, "the buffered result holds its slot");
-    let late = querier.submit("a", &LIMITS).unwrap();
+    let late = querier.submit_for_rows("a", &LIMITS).unwrap();
     for body in [unread, rule, late] {
         assert_eq!(read(body).await.unwrap(), BODY);
     }
@@ -129,7 +133,7 @@ async fn the_slot_is_free_before_the_last_reader_sees_the_end() {
         let mut querier = querier(Some(Ok(b"123456"))).await;
         querier.config.timeout = Duration::from_secs(600);
         let gate = querier.source.gate.write().await;
-        let bodies = Vec::from_iter((0..readers).map(|_| querier.submit("a", &LIMITS).unwrap()));
+        let bodies = Vec::from_iter((0..readers).map(|_| querier.submit_for_rows("a", &LIMITS).unwrap()));
         until("it runs", &|| querier.admission.running() == 1).await;
         drop(gate);
         until("the slot is free", &|| querier.admission.running() == 0).await;
@@ -190,9 +194,9 @@ async fn a_statement_does_not_wait_in_the_queue_of_another_principal() {
     let backend = Arc::new(FakeBackend { response: Some(Ok(BODY)), ..FakeBackend::default() });
     let querier = Querier::start(&Supervisor::start().await.unwrap(), backend, querier.config).await.unwrap();
     let [greedy, modest] = ["greedy", "modest"].map(|name| querier.admit(Principal::token(name), ""));
-    let [_unread, queued] = ["a", "b"].map(|sql| greedy.submit(sql, &LIMITS).unwrap());
+    let [_unread, queued] = ["a", "b"].map(|sql| greedy.submit_for_rows(sql, &LIMITS).unwrap());
     until("one waits", &|| querier.admission.waiting() == 1).await;
-    assert_eq!(read(modest.submit("b", &LIMITS).unwrap()).await.unwrap(), BODY);
+    assert_eq!(read(modest.submit_for_rows("b", &LIMITS).unwrap()).await.unwrap(), BODY);
     assert_eq!(querier.admission.waiting(), 1);
     greedy.ticket().kill();
     assert!(matches!(read(queued).await, Err(Error::Killed)));
@@ -202,21 +206,21 @@ async fn a_statement_does_not_wait_in_the_queue_of_another_principal() {
 async fn a_query_does_not_join_a_statement_that_has_run_for_long() {
     let mut querier = querier(None).await;
     querier.config.timeout = Duration::from_secs(600);
-    let _first = querier.submit("a", &LIMITS).unwrap();
+    let _first = querier.submit_for_rows("a", &LIMITS).unwrap();
     until("it runs", &|| querier.admission.running() == 1).await;
     tokio::time::sleep(sharing::JOINABLE_DURATION).await;
-    let _second = querier.submit("a", &LIMITS).unwrap();
+    let _second = querier.submit_for_rows("a", &LIMITS).unwrap();
     until("it waits for a slot of its own", &|| querier.admission.waiting() == 1).await;
 }
 
 #[tokio::test]
 async fn all_readers_get_the_error_and_the_last_one_cancels() {
     let failing = querier(Some(Err(241))).await;
-    for body in [(); 2].map(|()| failing.submit("a", &LIMITS).unwrap()) {
+    for body in [(); 2].map(|()| failing.submit_for_rows("a", &LIMITS).unwrap()) {
         assert!(matches!(read(body).await, Err(Error::TooLarge(_))));
     }
     let hanging = querier(None).await;
-    let bodies = [(); 2].map(|()| hanging.submit("a", &LIMITS).unwrap());
+    let bodies = [(); 2].map(|()| hanging.submit_for_rows("a", &LIMITS).unwrap());
     until("it runs", &|| hanging.admission.running() == 1).await;
     drop(bodies);
     until("it is canceled", &|| hanging.admission.running() == 0).await;
@@ -399,7 +403,7 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     assert!(matches!(response, Err(Error::Unavailable(_))), "{response:?}");
     let again = async {
         while querier.all_rows("SHOW TABLES").await.is_err() {}
-        while querier.submit("a", &LIMITS).is_err() {
+        while querier.submit_for_rows("a", &LIMITS).is_err() {
             tokio::task::yield_now().await;
         }
     };
