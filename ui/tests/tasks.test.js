@@ -250,8 +250,8 @@ test("a view is saved for others, and a concurrent edit is not overwritten", asy
   assert.equal(new URL(other.url()).searchParams.get("filter"), "level=error");
   await other.close();
 
-  page.on("dialog", (dialog) => dialog.accept());
   await click(button(`Delete ${name}`));
+  await click(button("Delete", page.getByRole("dialog")));
   await link(name).waitFor({ state: "detached" });
 });
 

@@ -3,6 +3,7 @@
   import { onMount, untrack } from "svelte";
 
   import { createResource } from "../shared/api/resource.svelte";
+  import { withoutMacros } from "../shared/charts/query";
   import { copyText } from "../shared/controls/clipboard";
   import { createEditor, type Editor } from "../shared/controls/editor";
   import Empty from "../shared/page/Empty.svelte";
@@ -24,9 +25,11 @@
 
   const sql = $derived(view.get("sql"));
   const nothing: RunOutcome = { seconds: 0 };
-  const found = createResource((signal) => (sql ? run(sql, signal) : Promise.resolve(nothing)), {
-    live: false,
-  });
+  const expanded = $derived(withoutMacros(sql, clock.range(view.time)));
+  const found = createResource(
+    (signal) => (sql && expanded === sql ? run(sql, signal) : Promise.resolve(nothing)),
+    { live: false },
+  );
   const result = $derived(found.data?.result);
 
   let host: HTMLDivElement;
@@ -86,7 +89,12 @@
         {/if}
       </div>
     </Panel>
-    {#if sql}
+    {#if expanded !== sql}
+      <p class="complaint" role="alert">
+        <b>Macros such as $__timeFilter only work in dashboards, which have a time range.</b>
+        <a href={view.linkHere({ sql: expanded })}>Replace them with times</a>
+      </p>
+    {:else if sql}
       <ResourceView of={found}>
         {#snippet children({ result, queryError, seconds })}
           {#if queryError}

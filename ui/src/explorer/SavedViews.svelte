@@ -1,9 +1,10 @@
 <!-- The saved views of this page. They are stored in the cluster, so all its users see them. -->
 <script lang="ts">
-  import { get, post } from "../shared/api/client";
+  import { get, post, type ApiError } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import type { ResponseOf, Schema } from "../shared/api/types";
   import Dropdown from "../shared/controls/Dropdown.svelte";
+  import { ask } from "../shared/controls/question";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { BASE } from "../shared/state/base";
   import { view } from "../shared/state/view.svelte";
@@ -13,7 +14,7 @@
   let open = $state(false);
   let name = $state("");
   let changes = $state(0);
-  let failure = $state("");
+  let failure = $state.raw<ApiError>();
 
   // Not live: a change is checked against the versions that the user has seen.
   const found = createResource(
@@ -24,28 +25,38 @@
     },
     { live: false },
   );
-  const versionsOf = (name: string) =>
-    (found.data ?? []).filter((one) => one.name === name).map(({ version }) => version);
+  const named = (name: string) => (found.data ?? []).filter((one) => one.name === name);
+  const versionsOf = (name: string) => named(name).map(({ version }) => version);
 
   async function change(request: Schema["ViewChange"]) {
     try {
       await post("/v1/views", request);
-      [name, failure] = ["", ""];
+      [name, failure] = ["", undefined];
     } catch (error) {
-      failure = (error as Error).message;
+      failure = error as ApiError;
     }
     changes += 1;
   }
 
-  function save(event: SubmitEvent) {
-    event.preventDefault();
+  async function save(name: string) {
     const query = view.linkHere({ start: undefined, row: undefined }).split("?")[1] ?? "";
-    void change({ save: { name: name.trim(), page, query, replaces: versionsOf(name.trim()) } });
+    const [replaces, authors] = [versionsOf(name), named(name).map(({ saved_by }) => saved_by)];
+    const question = `Replace the view “${name}”, which ${authors.join(" and ")} saved, for everyone?`;
+    if (replaces.length && !(await ask(question, "Replace"))) return;
+    await change({ save: { name, page, query, replaces } });
   }
 
-  const remove = (name: string) =>
-    confirm(`Delete the view “${name}” for everyone?`) &&
-    change({ delete: { name, page, replaces: versionsOf(name) } });
+  function saveCopy() {
+    let number = 2;
+    while (named(`${name.trim()} (${number})`).length) number += 1;
+    return save(`${name.trim()} (${number})`);
+  }
+
+  async function remove(name: string) {
+    const replaces = versionsOf(name);
+    if (!(await ask(`Delete the view “${name}” for everyone?`, "Delete"))) return;
+    await change({ delete: { name, page, replaces } });
+  }
 </script>
 
 <Dropdown label="Views" bind:open>
@@ -62,12 +73,16 @@
       {/each}
     {/snippet}
   </ResourceView>
-  <form onsubmit={save}>
+  <form onsubmit={(event) => (event.preventDefault(), save(name.trim()))}>
     <input aria-label="Name of the view" placeholder="Name for this view" required bind:value={name} />
     <button class="main">{versionsOf(name.trim()).length ? "Replace" : "Save"}</button>
   </form>
   {#if failure}
-    <span class="bad" role="alert">{failure}</span>
+    <span class="bad" role="alert">{failure.message}</span>
+    {#if failure.status === 409 && named(name.trim()).length}
+      <span class="quiet">The list has the other version now.</span>
+      <button onclick={saveCopy}>Save as a copy</button>
+    {/if}
   {:else if !("last" in view.time)}
     <span class="quiet">It will keep this fixed time range.</span>
   {/if}

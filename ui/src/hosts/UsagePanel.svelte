@@ -20,9 +20,16 @@
       name: [...new Set(Object.values(labels))].join(" ") || title,
       values,
     }));
+    const legend = [...new Set(series.flatMap(({ labels }) => Object.keys(labels)))];
     // By name, so that lines keep their colors.
-    return { times, notes, series: named.toSorted((a, b) => a.name.localeCompare(b.name)) };
+    return { times, notes, legend, series: named.toSorted((a, b) => a.name.localeCompare(b.name)) };
   });
 </script>
 
-<ChartPanel {title} {about} {unit} {source} query={{ language: "promql", text: query }} />
+<ChartPanel
+  {title}
+  {about}
+  {unit}
+  {source}
+  query={{ language: "promql", text: query, legend: source.current.data?.legend }}
+/>

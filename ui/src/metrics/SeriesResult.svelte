@@ -63,7 +63,7 @@
   {data}
   earlier={past && { lines: lines(past.result), offset: past.offset }}
   canCompare
-  query={{ language: "promql", text: query }}
+  query={{ language: "promql", text: query, title: query, legend: varying }}
 >
   {#if shared.length}
     <p>

@@ -9,8 +9,26 @@ function cell(value: Value): string {
   return /[",;\t\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 }
 
-export const csv = ({ columns, rows }: { columns: { name: string }[]; rows: Value[][] }) =>
-  [columns.map(({ name }) => name), ...rows].map((row) => `${row.map(cell).join(",")}\r\n`).join("");
+/** Times are Unix seconds, unless the unit says otherwise. */
+interface Column {
+  name: string;
+  kind?: string;
+  unit?: string;
+}
+
+/** Times become ISO dates in UTC. */
+function dated(value: Value, { kind, unit }: Column): Value {
+  if (value === null || (kind !== "time" && !unit?.startsWith("unix_"))) return value;
+  const micros = Math.round(Number(value) * (unit === "unix_us" ? 1 : 1e6));
+  const date = new Date(Math.floor(micros / 1e3));
+  if (Number.isNaN(date.getTime())) return value;
+  return date.toISOString().replace("Z", micros % 1e3 > 0 ? `${`${micros % 1e3}`.padStart(3, "0")}Z` : "Z");
+}
+
+export function csv({ columns, rows }: { columns: Column[]; rows: Value[][] }): string {
+  const body = rows.map((row) => row.map((value, at) => dated(value, columns[at]!)));
+  return [columns.map(({ name }) => name), ...body].map((row) => `${row.map(cell).join(",")}\r\n`).join("");
+}
 
 export function download(name: string, text: string, type = "text/csv") {
   const link = document.createElement("a");

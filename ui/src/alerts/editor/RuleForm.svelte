@@ -29,7 +29,8 @@
   const original = untrack(() => props.original);
   const language =
     RULE_LANGUAGES.find((it) => it === (original?.language ?? view.get("language"))) ?? "promql";
-  const query = language === "sql" ? ruleSql(view.get("query")) : view.get("query");
+  const query =
+    language === "sql" ? ruleSql(view.get("query"), view.get("omitted").split("\n")) : view.get("query");
   /** A new rule has no threshold until the user has seen the chart. */
   let condition = $state<Omit<Condition, "threshold"> & { threshold: number | null }>(
     original ? conditionOf(language, original.query) : { language, query, operator: ">", threshold: null },

@@ -78,8 +78,8 @@ function clauses(sql: string) {
   return { columns: split(columns), from: from.trim(), keys: keys ? split(keys) : [], having, rest };
 }
 
-/** Turns a chart's SQL into that of a rule: its first metric over the last minutes, by its tags. */
-export function ruleSql(sql: string): string {
+/** Turns a chart's SQL into that of a rule: its first drawn metric over the last minutes, by its tags. */
+export function ruleSql(sql: string, omitted: string[] = []): string {
   const since = `time > now() - ${WINDOW_SECONDS}`;
   const parts = clauses(sql);
   const parse = (column: string) => {
@@ -87,9 +87,11 @@ export function ruleSql(sql: string): string {
     return { column, expression, name };
   };
   const columns = parts?.columns.map(parse) ?? [];
-  const time = columns.find(({ expression }) => expression.includes("$__timeGroup"));
+  const time = columns.find(({ expression }) => /\$__timeGroup|^time\(/i.test(expression));
   const tags = columns.filter((it) => it !== time && parts?.keys.includes(it.name));
-  const metric = columns.find((it) => it !== time && !tags.includes(it));
+  const metric = columns.find(
+    (it) => it !== time && !tags.includes(it) && !omitted.includes(it.name.replace(/^[`"]|[`"]$/g, "")),
+  );
   if (!parts || !metric) return sql.replaceAll("$__timeFilter", since);
   const keys = parts.keys.filter((key) => key !== time?.name);
   const select = [...tags.map(({ column }) => column), `${metric.expression} AS value`].join(", ");

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { queryError, completionSite, quoteIdentifier } from "./completion";
+import { aliasesOf, queryError, completionSite, quoteIdentifier } from "./completion";
 
 /** Completes at the position marked by `|`. */
 function check(text: string, expected: object, typed = "") {
@@ -27,6 +27,13 @@ test("strings complete to values of the compared tag", () => {
   check("SELECT 1 FROM network WHERE `k8s.label.a/b` = '|", values("`k8s.label.a/b`", ""));
   check("SELECT 1 FROM network WHERE x = 'it\\'s' AND | ", { kind: "columns", table: "network" });
   expect(completionSite("SELECT 'a", 9)).toBeUndefined();
+});
+
+test("new names and numbers are not completed, and aliases are known", () => {
+  for (const text of ["SELECT time(time, 60) AS t", "SELECT host FROM network LIMIT 10"]) {
+    expect(completionSite(text, text.length)).toBeUndefined();
+  }
+  expect(aliasesOf("SELECT time(time, 60) AS t, Sum(byte) as `all bytes`")).toEqual(["t", "all bytes"]);
 });
 
 test("label names are quoted when needed", () => {

@@ -26,6 +26,8 @@ export function completionSite(text: string, at: number): CompletionSite | undef
   }
   const from = at - /[\w.]*$/.exec(before)![0].length;
   const rest = before.slice(0, from);
+  // A new name, or a number.
+  if (/\bas\s+$/i.test(rest) || /^\d/.test(before.slice(from))) return undefined;
   const target = (): CompletionTarget => {
     if (/\bfrom\s+$/i.test(rest)) return { kind: "tables" };
     if (/^\s*show\s+$/i.test(rest)) return { kind: "shows" };
@@ -34,6 +36,11 @@ export function completionSite(text: string, at: number): CompletionSite | undef
   };
   return { from, target: target() };
 }
+
+/** The names that a statement gives with AS. */
+export const aliasesOf = (text: string) => [
+  ...new Set(Array.from(text.matchAll(/\bas\s+(?:(\w+)|`([^`]+)`)/gi), (found) => (found[1] ?? found[2])!)),
+];
 
 /** Quotes an identifier if needed; label names may contain special characters. */
 export const quoteIdentifier = (name: string) => (/^[\w.]*$/.test(name) ? name : `\`${name}\``);

@@ -5,7 +5,7 @@
   import { unitOfColumn } from "../../shared/charts/units";
   import SegmentedControl from "../../shared/controls/SegmentedControl.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { chartables, lines, type Result } from "./result";
+  import { chartables, lines, omitted, type Result } from "./result";
 
   let { result, sql }: { result: Result; sql: string } = $props();
 
@@ -24,7 +24,7 @@
       data={drawn}
       unit={unitOfColumn(unit, sql)}
       within={{ from: drawn.times[0]!, to: drawn.times.at(-1)! }}
-      query={{ language: "sql", text: withMacros(sql) }}
+      query={{ language: "sql", text: withMacros(sql), omitted: omitted(result, chosen.column) }}
     >
       {#if all.length > 1}
         <div class="choices">

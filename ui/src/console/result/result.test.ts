@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { curl, chartables, lines, type Column, type Result } from "./result";
+import { curl, chartables, lines, omitted, type Column, type Result } from "./result";
 
 const column = (name: string, kind: Column["kind"], unit = ""): Column => ({ name, kind, unit });
 const result = (columns: Column[], rows: Result["rows"]): Result => ({ columns, rows, notes: [] });
@@ -37,10 +37,20 @@ test("metrics with the same unit share a chart", () => {
   ]);
   expect(chartables(answer).map(({ name }) => name)).toEqual(["p50, p95", "n"]);
   expect(lines(answer, 1).series.map(({ name }) => name)).toEqual(["p50", "p95"]);
+  expect(omitted(answer, 1)).toEqual(["n"]);
 });
 
 test("raw events and results without a time column are not charted", () => {
   expect(chartables({ ...byHost, rows: [...byHost.rows, [10, "a", 3]] })).toEqual([]);
+  expect(
+    chartables({
+      ...byHost,
+      rows: [
+        [20, "a", 1],
+        [10, "b", 9],
+      ],
+    }),
+  ).toEqual([]);
   expect(chartables(result([column("host", "tag"), column("n", "metric")], [["a", 1]]))).toEqual([]);
 });
 

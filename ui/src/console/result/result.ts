@@ -27,8 +27,9 @@ export function chartables({ columns, rows }: Result): Chartable[] {
   const time = columns.findIndex(({ kind }) => kind === "time");
   if (time < 0) return [];
   const places = new Set(rows.map((row) => JSON.stringify([row[time], ...tagsOf(columns, row)])));
-  const isTimeSeries = places.size === rows.length && new Set(rows.map((row) => row[time])).size > 1;
-  if (!isTimeSeries) return [];
+  const series = new Set(rows.map((row) => JSON.stringify(tagsOf(columns, row))));
+  // Single events share a place, or each have tags of their own.
+  if (places.size < rows.length || series.size === rows.length) return [];
   const metrics = columns.flatMap(({ kind, name, unit }, column) =>
     kind === "metric" ? [{ column, name, unit }] : [],
   );
@@ -41,22 +42,32 @@ export function chartables({ columns, rows }: Result): Chartable[] {
 
 const tagsOf = (columns: Column[], row: Value[]) => row.filter((_, at) => columns[at]?.kind === "tag");
 
-/**
- * Time series for a column, one per tag combination. Without tags, columns with the same unit are plotted
- * together.
- */
+/** The columns in the chart of a metric. Without tags, those with the same unit are plotted together. */
+function plotted(columns: Column[], metric: number): number[] {
+  if (columns.some(({ kind }) => kind === "tag")) return [metric];
+  return columns.flatMap(({ kind, unit }, at) =>
+    kind === "metric" && unit === columns[metric]?.unit ? [at] : [],
+  );
+}
+
+/** The names of the metrics that are not in the chart of this one. */
+export const omitted = ({ columns }: Result, metric: number) =>
+  columns.flatMap(({ kind, name }, at) =>
+    kind === "metric" && !plotted(columns, metric).includes(at) ? [name] : [],
+  );
+
+/** Time series for a column, one per tag combination, named as on a dashboard. */
 export function lines({ columns, rows }: Result, metric: number): Lines {
   const time = columns.findIndex(({ kind }) => kind === "time");
   const times = [...new Set(rows.map((row) => Number(row[time])))].toSorted((a, b) => a - b);
   const placeOf = new Map(times.map((time, at) => [time, at]));
   const isTagged = columns.some(({ kind }) => kind === "tag");
-  const alike = columns.flatMap(({ kind, unit }, at) =>
-    kind === "metric" && unit === columns[metric]?.unit ? [at] : [],
-  );
+  const drawn = plotted(columns, metric);
   const series = new Map<string, (number | null)[]>();
   for (const row of rows) {
-    for (const column of isTagged ? [metric] : alike) {
-      const name = isTagged ? tagsOf(columns, row).join(", ") || "(none)" : columns[column]!.name;
+    for (const column of drawn) {
+      const tags = tagsOf(columns, row).map((value) => `${value ?? ""}` || "(none)");
+      const name = isTagged ? tags.join(" · ") : columns[column]!.name;
       let values = series.get(name);
       if (!values) series.set(name, (values = times.map(() => null)));
       const value = row[column];

@@ -91,7 +91,7 @@
           title="{series.length} series"
           height={260}
           data={{ times, series }}
-          query={{ language: isLogs ? "logql" : "traceql", text: query }}
+          query={{ language: isLogs ? "logql" : "traceql", text: query, title: query }}
         />
       {:else if rows.length}
         <Panel title="{rows.length} {isLogs ? 'line' : 'trace'}{rows.length > 1 ? 's' : ''}">

@@ -1,6 +1,15 @@
 /** Runs TraceQL and LogQL through the APIs of Tempo and Loki. A result is rows or time series. */
 
 import { get } from "../../shared/api/client";
+import {
+  isMetricQuery,
+  labelsOf,
+  notesOfProgress,
+  TRACE_POINTS,
+  traceMetrics,
+  type Attributes,
+  type Progress,
+} from "../../shared/api/tempo";
 import { bucketSeconds } from "../../shared/state/buckets";
 import { decolorized } from "../logs/logs";
 
@@ -57,12 +66,8 @@ const parameters = (range: Range, own: Labels) =>
 const step = (range: Range) => `${bucketSeconds(range, POINTS)}s`;
 const micros = (nanos: string) => Number(nanos.slice(0, -3));
 
-type Attributes = { key: string; value: Record<string, unknown> }[];
-const labelsOf = (attributes: Attributes = []): Labels =>
-  Object.fromEntries(attributes.map(({ key, value }) => [key, `${Object.values(value)[0]}`]));
-
 interface Tempo {
-  metrics: { completedJobs: number; totalJobs: number };
+  metrics: Progress;
   traces: {
     traceID: string;
     rootServiceName: string;
@@ -71,26 +76,15 @@ interface Tempo {
     durationMs: number;
     spanSets: { spans: { attributes?: Attributes }[] }[];
   }[];
-  series: { labels: Attributes; samples: { timestampMs: string; value: number }[] }[];
 }
 
 export async function runTraceQL(q: string, range: Range, signal: AbortSignal): Promise<Result> {
-  const isMetric = /\|\s*(rate|compare|\w+_over_time)\s*\(/.test(q.replace(/"(?:[^"\\]|\\.)*"|`[^`]*`/g, ""));
-  const path = isMetric
-    ? `metrics/query_range?${parameters(range, { q, step: step(range) })}`
-    : `search?${parameters(range, { q, limit: `${ROWS_MAX}` })}`;
-  const { metrics, traces, series } = await get<Tempo>(`/tempo/api/${path}`, signal);
-  const notes =
-    metrics.completedJobs < metrics.totalJobs
-      ? ["the result is partial: a limit was reached, a shard is missing, or storage is behind"]
-      : [];
-  if (isMetric) {
-    const all = series.map(({ labels, samples }) => ({
-      labels: labelsOf(labels),
-      points: new Map(samples.map(({ timestampMs, value }) => [Number(timestampMs) / 1e3, value])),
-    }));
-    return chart(all, range, notes);
+  if (isMetricQuery(q)) {
+    const { series, notes } = await traceMetrics(q, range, bucketSeconds(range, TRACE_POINTS), signal);
+    return chart(series, range, notes);
   }
+  const search = parameters(range, { q, limit: `${ROWS_MAX}` });
+  const { metrics, traces } = await get<Tempo>(`/tempo/api/search?${search}`, signal);
   const rows = traces.map((trace) => ({
     time: micros(trace.startTimeUnixNano),
     service: trace.rootServiceName,
@@ -99,7 +93,7 @@ export async function runTraceQL(q: string, range: Range, signal: AbortSignal): 
     duration: trace.durationMs * 1e3,
     labels: labelsOf(trace.spanSets[0]?.spans[0]?.attributes),
   }));
-  return list(rows, notes);
+  return list(rows, notesOfProgress(metrics));
 }
 
 interface Loki {

@@ -18,6 +18,10 @@
   /** No screen shows more of a line. */
   const CHARACTERS_MAX = 400;
 
+  /** By their numbers. Unlike HTTP's, few people know these. */
+  const DNS_CODES = ["", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
+
+  const codeName = $derived(values.protocol === "DNS" ? DNS_CODES[Number(values.code)] : undefined);
   const value = $derived(values[tag] ?? "");
   const status = $derived(values.status ?? "");
   const tone = $derived({ "server error": "bad", timeout: "bad", "client error": "warn" }[status] ?? "quiet");
@@ -39,8 +43,14 @@
   <a {href} title={value}><small class="narrow">{values.service}</small> {value || "(no name)"}</a>
 {:else if tag === "status"}
   <span class={tone} title={values.exception}>
-    {#if Number(values.code)}<Value tag="code" value={values.code!} {page} />{/if}
-    {#if !Number(values.code) || status !== "normal"}<Value {tag} value={ok(status)} {page} />{/if}
+    {#if Number(values.code)}<Value tag="code" value={values.code!} {page}>
+        {codeName ?? values.code}
+      </Value>{/if}
+    {#if !Number(values.code) || codeName || status !== "normal"}<Value
+        {tag}
+        value={ok(status)}
+        {page}
+      />{/if}
   </span>
 {:else if tag === "level"}
   <span class={toneOf(value)}>

@@ -3,7 +3,7 @@
   Dragging sets the page's time range; double-clicking zooms out by 2x.
 -->
 <script lang="ts" module>
-  import type { Lines, Range, Stacking, Threshold } from "./lines";
+  import type { Axis, ChartEvent, Lines, Range, Stacking, Threshold } from "./lines";
 
   export interface ChartOptions {
     /** An ID from units.ts, such as "µs", "percentunit" or "decbytes". */
@@ -16,7 +16,9 @@
     within?: Range;
     /** Shaded, such as the time of an incident. */
     marked?: Range | Range[];
+    /** On the first series' axis. */
     thresholds?: Threshold[];
+    events?: ChartEvent[];
     /** Draws bars, which are counts per bucket and stacked unless `reducers` is set. */
     bars?: boolean;
     stacking?: Stacking;
@@ -41,6 +43,7 @@
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
   import { color, faded, seriesColor } from "./colors";
+  import Events from "./Events.svelte";
   import Legend from "./Legend.svelte";
   import { earlierValues, largest, layers, reduce, REDUCERS, type Series } from "./lines";
   import Markers from "./Markers.svelte";
@@ -59,8 +62,9 @@
   let box: HTMLDivElement;
   let width = $state(0);
   let available = $state(0);
-  /** Width of the y-axis, in pixels. */
-  let scale = $state(62);
+  /** The widths of the y-axes on either side of the plot, in pixels. */
+  let left = $state(62);
+  let right = $state(0);
   let chart = $state.raw<uPlot>();
   /** Indexes of the hovered point and of the nearest series. */
   let at = $state<number | null>(null);
@@ -69,8 +73,12 @@
   let chosen = $state.raw<string[]>([]);
 
   const isDark = new MediaQuery("(prefers-color-scheme: dark)");
-  const format = $derived(props.format ?? formatIn(props.unit));
-  const formatOf = ({ unit }: Series) => (unit ? formatIn(unit) : format);
+  const ownAxis = $derived<Axis>({
+    format: props.format ?? formatIn(props.unit),
+    min: props.min,
+    max: props.max,
+  });
+  const axisOf = ({ axis }: Series) => axis ?? ownAxis;
   const isCounts = $derived(bars && !props.reducers);
   const stacking = $derived(props.stacking ?? (isCounts ? "normal" : undefined));
   const reducers = $derived(props.reducers ?? [isCounts ? "sum" : "lastNotNull"]);
@@ -86,6 +94,8 @@
   });
   // The first count, which is the most serious, is on top.
   const current = $derived(isCounts ? shown.toReversed() : shown);
+  const axes = $derived([...new Set(current.map(axisOf))]);
+  const scaleOf = (one: Series) => `y${axes.indexOf(axisOf(one))}`;
   const before = $derived(
     earlier
       ? current.map((one) => ({
@@ -99,12 +109,12 @@
   /** What uPlot cannot change in an existing chart. */
   const structure = $derived(
     JSON.stringify([
-      current.map((one) => ({ ...one, values: 0 })),
+      current.map((one) => ({ ...one, values: 0, axis: [scaleOf(one), axisOf(one).side] })),
       [before.length, bars, stacking, preferences.theme, isDark.current],
     ]),
   );
 
-  function axis(): uPlot.Axis {
+  function axisStyle(): uPlot.Axis {
     return {
       stroke: color(box, "--quiet"),
       font: "11px Inter, system-ui, sans-serif",
@@ -121,18 +131,38 @@
 
   function timeLabels(plot: uPlot, splits: number[], _: number, __: number, step: number) {
     return splits.map((seconds) => {
-      const left = ((range.to - seconds) / (range.to - range.from)) * (plot.width - scale);
-      if (left < LABEL) return null;
+      const room = ((range.to - seconds) / (range.to - range.from)) * (plot.width - left - right) + right;
+      if (room < LABEL) return null;
       const text = dateTime(seconds, preferences.zone);
       return step >= 86_400 ? text.slice(5, 10) : step >= 60 ? text.slice(11, 16) : text.slice(11);
     });
   }
 
-  function valueRange(_: uPlot, least: number | null, most: number | null): uPlot.Range.MinMax {
-    const all = [0, least ?? 0, most ?? 0, ...thresholds.map(({ value }) => value)];
+  function valueRange(index: number, least: number | null, most: number | null): uPlot.Range.MinMax {
+    const { min, max } = axes[index] ?? ownAxis;
+    const limits = axes[index] === axisOf(listed[0]!) ? thresholds.map(({ value }) => value) : [];
+    const all = [0, least ?? 0, most ?? 0, ...limits];
     const [low, high] = [Math.min(...all), Math.max(...all)];
     if (stacking === "percent") return [low < 0 ? -1 : 0, 1];
-    return [props.min ?? low * 1.08, props.max ?? (high || (low ? 0 : 1)) * 1.08];
+    return [min ?? low * 1.08, max ?? (high || (low ? 0 : 1)) * 1.08];
+  }
+
+  function valueAxis({ side, format }: Axis, index: number): uPlot.Axis {
+    const isPercent = stacking === "percent";
+    return {
+      ...axisStyle(),
+      scale: `y${index}`,
+      show: side !== "hidden",
+      side: side === "right" ? 1 : 3,
+      space: 34,
+      size: (_, labels) =>
+        Math.min(Math.max(62, ...(labels ?? []).map((text) => text.length * 6.2 + 14)), 130),
+      // The format may change while the chart exists.
+      values: (_, splits) =>
+        splits.map(isPercent ? formatIn("percentunit") : (axes[index]?.format ?? format)),
+      ...(index > 0 && { grid: { show: false } }),
+      ...(!isPercent && format(2_048).includes("Ki") && { incrs: POWERS_OF_TWO }),
+    };
   }
 
   function style(one: (typeof current)[number], index: number): uPlot.Series {
@@ -144,10 +174,11 @@
       });
       const disp = { y0: edge(stack[index]!.below), y1: edge(index) };
       const paths = uPlot.paths.bars!({ size: [0.8], align: 1, disp });
-      return { fill: stroke, width: 0, paths, points: { show: false } };
+      return { scale: scaleOf(one), fill: stroke, width: 0, paths, points: { show: false } };
     }
     const opacity = one.fill ?? (stacking && !one.isUnstacked ? 0.3 : current.length === 1 ? 0.1 : 0);
     return {
+      scale: scaleOf(one),
       stroke,
       width: current.length > DISTINCT_MAX ? 1.1 : 1.6,
       dash: one.isDashed ? [6, 5] : undefined,
@@ -165,14 +196,17 @@
   }
 
   function options(): uPlot.Options {
-    const valueLabels = (_: uPlot, splits: number[]) =>
-      splits.map(stacking === "percent" ? formatIn("percentunit") : format);
-    const size = (_: uPlot, labels: string[] | null) =>
-      (scale = Math.min(Math.max(62, ...(labels ?? []).map((text) => text.length * 6.2 + 14)), 130));
-    const isBinary = stacking !== "percent" && format(2_048).includes("Ki");
-    const dashed = ({ color: name }: (typeof before)[number]): uPlot.Series => {
-      return { stroke: faded(color(box, name), 0.6), width: 1.2, dash: [3, 4], points: { show: false } };
-    };
+    const dashed = (one: (typeof before)[number]): uPlot.Series => ({
+      scale: scaleOf(one),
+      stroke: faded(color(box, one.color), 0.6),
+      width: 1.2,
+      dash: [3, 4],
+      points: { show: false },
+    });
+    const scales = axes.map((_, index): [string, uPlot.Scale] => [
+      `y${index}`,
+      { range: (_, least, most) => valueRange(index, least, most) },
+    ]);
     return {
       width: box.clientWidth,
       height: pixels,
@@ -186,11 +220,8 @@
         focus: { prox: current.length > DISTINCT_MAX && !bars ? 20 : -1 },
         drag: { setScale: false },
       },
-      scales: { x: { range: () => [range.from, range.to] }, y: { range: valueRange } },
-      axes: [
-        { ...axis(), size: 24, values: timeLabels, space: timeSpace },
-        { ...axis(), size, values: valueLabels, space: 34, ...(isBinary && { incrs: POWERS_OF_TWO }) },
-      ],
+      scales: { x: { range: () => [range.from, range.to] }, ...Object.fromEntries(scales) },
+      axes: [{ ...axisStyle(), size: 24, values: timeLabels, space: timeSpace }, ...axes.map(valueAxis)],
       series: [{}, ...current.map(style), ...before.map(dashed)],
       bands: stack.flatMap(({ below }, index): uPlot.Band[] =>
         below === undefined || bars
@@ -202,7 +233,7 @@
         setSeries: [(plot, index) => (nearest = plot.cursor.event && index ? index - 1 : null)],
         setSelect: [selected],
         drawAxes: [shade],
-        draw: [drawThresholds],
+        draw: [drawThresholds, measure],
       },
     };
   }
@@ -218,12 +249,19 @@
     ctx.restore();
   }
 
-  function drawThresholds({ ctx, bbox, valToPos }: uPlot) {
+  function measure({ bbox, width }: uPlot) {
+    left = bbox.left / devicePixelRatio;
+    right = width - left - bbox.width / devicePixelRatio;
+  }
+
+  function drawThresholds({ ctx, bbox, valToPos, scales }: uPlot) {
+    const scale = listed[0] && scaleOf(listed[0]);
+    if (!scale || !scales[scale]) return;
     ctx.save();
     ctx.setLineDash([5 * devicePixelRatio, 4 * devicePixelRatio]);
     ctx.lineWidth = devicePixelRatio;
     for (const threshold of thresholds) {
-      const y = valToPos(threshold.value, "y", true);
+      const y = valToPos(threshold.value, scale, true);
       if (y < bbox.top || y > bbox.top + bbox.height) continue;
       ctx.strokeStyle = color(box, threshold.color ?? "--bad");
       ctx.stroke(new Path2D(`M${bbox.left} ${y}h${bbox.width}`));
@@ -252,7 +290,7 @@
     return () => made.destroy();
   });
   $effect(() => {
-    void [preferences.zone, range, format, thresholds, props.marked, props.min, props.max];
+    void [preferences.zone, range, axes, thresholds, props.marked];
     const [plot, values] = [chart, data as uPlot.AlignedData];
     untrack(() => plot?.setData(values));
   });
@@ -274,7 +312,9 @@
 
   const hovered = $derived(at !== null && times[at] ? at : null);
   const figure = (one: Series, reducer: string, isFirst: boolean) =>
-    formatOf(one)(isFirst && hovered !== null ? (one.values[hovered] ?? null) : reduce(one.values, reducer));
+    axisOf(one).format(
+      isFirst && hovered !== null ? (one.values[hovered] ?? null) : reduce(one.values, reducer),
+    );
   const entries = $derived(
     listed.map((one) => {
       const past = before.find(({ name }) => name === one.name);
@@ -282,7 +322,8 @@
         const [now, then] = [one, past].map((it) => it && figure(it, reducer, place === 0));
         return then ? `${now} (was ${then})` : now!;
       });
-      return { name: one.name, color: one.color, isHidden: !shown.includes(one), figures };
+      const hint = axisOf(one).side === "right" ? "right axis" : "";
+      return { name: one.name, hint, color: one.color, isHidden: !shown.includes(one), figures };
     }),
   );
   const headings = $derived(
@@ -306,7 +347,7 @@
   const moment = $derived((Number(view.get("moment")) / 1e6 - range.from) / (range.to - range.from));
 </script>
 
-{#if view.page === "service"}<Markers service={view.subject} {range} height={pixels} left={scale} />{/if}
+{#if view.page === "service"}<Markers service={view.subject} {range} height={pixels} {left} />{/if}
 <div
   class={["chart", { fill: height === "fill" }]}
   role="img"
@@ -316,11 +357,16 @@
   bind:clientHeight={available}
 >
   <div bind:this={box}></div>
+  {#if props.events?.length}
+    <div class="plot" style:left="{left}px" style:right="{right + 10}px">
+      <Events events={props.events} {range} />
+    </div>
+  {/if}
   {#if moment > 0 && moment < 1}
-    <span class="moment" style:left="{scale + moment * (width - scale - 14)}px"></span>
+    <span class="moment" style:left="{left + moment * (width - left - right - 10)}px"></span>
   {/if}
   {#if tip}
-    <span class="tip" style:left="{scale + 6}px">{tip.name} <b>{figure(tip, "", true)}</b></span>
+    <span class="tip" style:left="{left + 6}px">{tip.name} <b>{figure(tip, "", true)}</b></span>
   {/if}
 </div>
 {#if reducers.length}
@@ -330,6 +376,12 @@
 {/if}
 
 <style>
+  .plot {
+    position: absolute;
+    top: 0;
+    bottom: 24px;
+    pointer-events: none;
+  }
   .moment {
     position: absolute;
     top: 8px;

@@ -37,6 +37,10 @@
   const current = $derived(source?.current.data === undefined ? data : convert(source.current.data));
   const past = $derived(source?.earlier.failure ? undefined : source?.earlier.data);
   const earlier = $derived(past && { lines: convert(past.data), offset: past.offset });
+  /** Bars are counts per bucket. */
+  const step = $derived(
+    options.bars && current && current.times.length > 1 ? current.times[1]! - current.times[0]! : undefined,
+  );
 </script>
 
 {#snippet chart()}
@@ -52,7 +56,7 @@
     <PanelMenu
       {title}
       unit={options.unit}
-      queries={query && [query]}
+      queries={query && [{ step, ...query }]}
       canCompare={canCompare || Boolean(source)}
       table={current && (() => tableOf(current))}
     />

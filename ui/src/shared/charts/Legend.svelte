@@ -4,6 +4,8 @@
 
   interface Entry {
     name: string;
+    /** Follows the name. */
+    hint: string;
     color: string;
     isHidden: boolean;
     /** One for each heading. */
@@ -33,7 +35,7 @@
   {:else if note}
     <span class="warn">{note}</span>
   {/if}
-  {#each entries as { name, color, isHidden, figures }, index (index)}
+  {#each entries as { name, hint, color, isHidden, figures }, index (index)}
     <button
       type="button"
       aria-pressed={!isHidden}
@@ -43,7 +45,9 @@
       onpointerleave={() => focus(null)}
     >
       <i style:background={cssColor(color)}></i>
-      <span class="name">{name}</span>
+      <span class="name">
+        {name}{#if hint}<span class="quiet">{` (${hint})`}</span>{/if}
+      </span>
       {#each figures as figure, at (at)}<b class="figure">{figure}</b>{" "}{/each}
     </button>
   {/each}

@@ -3,10 +3,9 @@
   import type { Snippet } from "svelte";
 
   import { csv, download } from "../csv";
-  import { bucketSeconds } from "../state/buckets";
   import { clock } from "../state/clock.svelte";
   import { view } from "../state/view.svelte";
-  import { expandMacros, LANGUAGES, type ChartQuery } from "./query";
+  import { LANGUAGES, parametersOf, withoutMacros, type ChartQuery } from "./query";
   import { COMPARISONS } from "./source.svelte";
 
   interface Props {
@@ -37,17 +36,13 @@
     children,
   }: Props = $props();
 
-  const POINTS = 120;
-
   let isOpen = $state(false);
   let menu: HTMLDetailsElement;
 
-  function explore({ language, text }: ChartQuery): string {
+  function explore({ language, text, step }: ChartQuery): string {
     if (language === "promql") return view.link("/explore", { query: text });
     if (language !== "sql") return view.link(`/${language}`, { q: text });
-    const { from, to } = clock.range(view.time);
-    const range = { from: Math.floor(from), to: Math.ceil(to) - 1 };
-    return view.link("/console", { sql: expandMacros(text, range, bucketSeconds(view.time, POINTS)) });
+    return view.link("/console", { sql: withoutMacros(text, clock.range(view.time), step) });
   }
 
   function close({ target }: Event) {
@@ -55,8 +50,10 @@
     if (!menu.contains(element) || element.closest("a, button")) isOpen = false;
   }
 
-  function pressed({ key }: KeyboardEvent) {
-    if (key !== "Escape" || !isOpen) return;
+  function pressed(event: KeyboardEvent) {
+    if (event.key !== "Escape" || !isOpen) return;
+    // A dialog around the menu stays open.
+    event.preventDefault();
     isOpen = false;
     menu.querySelector("summary")?.focus();
   }
@@ -77,8 +74,9 @@
         </a>
       {/each}
       {#if first}
-        {const source = $derived({ language: first.language, query: first.text, title, unit })}
-        <a href={view.link("/panel", panel ? { model: JSON.stringify(panel()) } : source)}>
+        {const source = $derived({ ...parametersOf(first), title, unit })}
+        {const model = $derived(panel && { model: JSON.stringify(panel()) })}
+        <a href={view.link("/panel", model ?? { ...source, title: first.title ?? title })}>
           Add to dashboard
         </a>
         {#if canAlert}<a href={view.link("/rule", source)}>Create alert</a>{/if}

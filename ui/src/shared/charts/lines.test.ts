@@ -19,6 +19,19 @@ test("stacks skip gaps, and keep apart what is negative or unstacked", () => {
   expect(layers(series, "percent").map(({ top }) => top[0])).toEqual([0.25, -1, 9, 1]);
 });
 
+test("series on different axes are not added up", () => {
+  const axis = { format: formatIn("percent") };
+  const series = [
+    { name: "a", values: [1] },
+    { name: "share", values: [75], axis },
+    { name: "b", values: [2] },
+  ];
+  expect(layers(series, "normal").map(({ top }) => top[0])).toEqual([1, 75, 3]);
+});
+
+test("a time can be formatted relative to now", () =>
+  expect(formatIn("dateTimeFromNow")(Date.now() - 7_200_000)).toBe("2 h ago"));
+
 test("of too many series, those furthest from zero are drawn", () => {
   const series = Array.from({ length: 101 }, (_, at) => ({ values: [at === 7 ? -500 : at] }));
   expect(largest(series)).toEqual(series.slice(1));

@@ -2,13 +2,23 @@
 
 export type Values = (number | null)[];
 
+/** A y-axis with its scale. Series that have the same object share it. */
+export interface Axis {
+  format: (value: number | null) => string;
+  /** Default: left. */
+  side?: "left" | "right" | "hidden";
+  /** By default, it has all values and zero. */
+  min?: number;
+  max?: number;
+}
+
 export interface Series {
   name: string;
   values: Values;
   /** A variable from style.css, or a CSS color. Defaults to the palette. */
   color?: string;
-  /** Replaces the chart's unit in the legend. */
-  unit?: string;
+  /** Replaces the chart's own axis and unit. */
+  axis?: Axis;
   isDashed?: boolean;
   /** Draws it below the axis. */
   isNegative?: boolean;
@@ -31,6 +41,12 @@ export interface Range {
 
 export interface Threshold {
   value: number;
+  color?: string;
+}
+
+/** Something that happened at one time or for a while, such as a deployment. */
+export interface ChartEvent extends Range {
+  text: string;
   color?: string;
 }
 
@@ -82,15 +98,16 @@ export interface Layer {
   below?: number;
 }
 
-/** Stacks series in their order, those above and below the axis separately. */
+/** Stacks series in their order, separately for each y-axis, and above and below zero. */
 export function layers(series: Series[], stacking?: Stacking): Layer[] {
   const result: Layer[] = series.map(({ values, isNegative }) => ({
     top: isNegative ? values.map((value) => value && -value) : values,
   }));
-  for (const isNegative of stacking ? [false, true] : []) {
-    const stack = [...series.keys()].filter(
-      (at) => !series[at]!.isUnstacked && Boolean(series[at]!.isNegative) === isNegative,
-    );
+  const stacked = stacking ? [...series.keys()].filter((at) => !series[at]!.isUnstacked) : [];
+  const stacks = [...Map.groupBy(stacked, (at) => series[at]!.axis).values()].flatMap((own) => [
+    ...Map.groupBy(own, (at) => Boolean(series[at]!.isNegative)).values(),
+  ]);
+  for (const stack of stacks) {
     for (const [place, index] of stack.entries()) {
       const [own, below] = [result[index]!.top, stack[place - 1]];
       const top = own.map((value, at) =>
@@ -122,11 +139,14 @@ export function earlierValues(name: string, times: number[], earlier: Lines, off
   });
 }
 
-/** A row for each time, in UTC, with the unformatted values of all series. */
+/** Where a part of a range is drawn, in CSS percentages. */
+export function placeIn({ from, to }: Range, part: Range): { left: string; width: string } {
+  const at = (time: number) => 100 * Math.min(Math.max((time - from) / (to - from), 0), 1);
+  return { left: `${at(part.from)}%`, width: `${at(part.to) - at(part.from)}%` };
+}
+
+/** A row for each time, with the unformatted values of all series. */
 export const tableOf = ({ times, series }: Lines) => ({
-  columns: [{ name: "time" }, ...series],
-  rows: times.map((time, at) => [
-    new Date(time * 1_000).toISOString(),
-    ...series.map(({ values }) => values[at] ?? null),
-  ]),
+  columns: [{ name: "time", kind: "time" }, ...series],
+  rows: times.map((time, at) => [time, ...series.map(({ values }) => values[at] ?? null)]),
 });

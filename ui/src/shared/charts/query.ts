@@ -1,5 +1,6 @@
 /** The query behind a chart, in the form that a dashboard or an alerting rule can start from. */
 
+import { bucketSeconds } from "../state/buckets";
 import type { Range } from "./lines";
 
 export type Language = "promql" | "logql" | "sql" | "traceql";
@@ -15,7 +16,24 @@ export interface ChartQuery {
   language: Language;
   /** SQL has the macros of docs/dashboards.md in place of its time range. */
   text: string;
+  /** The panel's title, if the chart's own says too little elsewhere. */
+  title?: string;
+  /** The seconds per value, if the values depend on that, as counts do. */
+  step?: number;
+  /** The labels whose values name the series. */
+  legend?: string[];
+  /** The columns of SQL that the chart leaves out. */
+  omitted?: string[];
 }
+
+/** The URL parameters from which a dashboard's panel or a rule starts. */
+export const parametersOf = ({ language, text, step, legend, omitted }: ChartQuery) => ({
+  language,
+  query: text,
+  step: step ? `${step}s` : undefined,
+  legend: legend?.map((label) => `{{${label}}}`).join(" "),
+  omitted: omitted?.join("\n"),
+});
 
 /** For the `panel_sql` of a response, once that has arrived. */
 export const sqlQuery = (text?: string): ChartQuery | undefined =>
@@ -39,11 +57,17 @@ export function expandMacros(sql: string, { from, to }: Range, step: number): st
     .join("");
 }
 
-/** Lets a statement follow a dashboard's time range, if it has one simple range and buckets. */
+const POINTS = 120;
+
+/** A statement for the SQL editor, which has no time range to fill in the macros with. */
+export const withoutMacros = (sql: string, range: Range, step = bucketSeconds(range, POINTS)) =>
+  expandMacros(sql, { from: Math.floor(range.from), to: Math.ceil(range.to) - 1 }, step);
+
+/**
+ * Lets a statement follow a dashboard's time range, if it has one simple range. Its buckets stay, because
+ * sums and counts depend on them.
+ */
 export function withMacros(sql: string): string {
   const range = /\(time >= \d+ AND time <= \d+\)|\btime >=? now\(\) - \d+(?=\s*(?:$|[a-z)]))/gi;
-  if (sql.match(range)?.length !== 1) return sql;
-  return sql
-    .replace(range, () => "$__timeFilter")
-    .replace(/\btime\(time, \d+(, 1, null)?\)/, () => "$__timeGroup");
+  return sql.match(range)?.length === 1 ? sql.replace(range, () => "$__timeFilter") : sql;
 }

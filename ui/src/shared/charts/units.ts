@@ -52,6 +52,10 @@ const flag =
   (value) =>
     value ? on : off;
 const date: Unit = (millis) => (Math.abs(millis) < 8e15 ? dateTime(millis / 1_000, "local") : `${millis}`);
+const fromNow: Unit = (millis) => {
+  const seconds = (Date.now() - millis) / 1_000;
+  return seconds < 0 ? `in ${longDuration(-seconds)}` : `${longDuration(seconds)} ago`;
+};
 const exact = suffixed("");
 
 export const UNITS = new Map<string, Unit>(
@@ -110,7 +114,7 @@ export const UNITS = new Map<string, Unit>(
     bool_on_off: flag("On", "Off"),
     dateTimeAsIso: date,
     dateTimeAsLocal: date,
-    dateTimeFromNow: date,
+    dateTimeFromNow: fromNow,
   }),
 );
 

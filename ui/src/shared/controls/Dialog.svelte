@@ -10,14 +10,17 @@
     name: string;
     submit: (form: FormData) => void | Promise<void | string[]>;
     close: () => void;
+    /** Called if the user leaves without submitting. The dialog stays until it resolves to true. */
+    mayCancel?: () => Promise<boolean>;
     isWide?: boolean;
     children?: Snippet;
   }
-  let { title, name, submit, close, isWide, children }: Props = $props();
+  let { title, name, submit, close, mayCancel, isWide, children }: Props = $props();
 
   let isLoading = $state(false);
   let failure = $state("");
   let result = $state.raw<string[]>();
+  let isDone = false;
   let dialog: HTMLDialogElement;
   $effect(() => dialog.showModal());
 
@@ -26,6 +29,7 @@
     [failure, isLoading] = ["", true];
     try {
       result = (await submit(new FormData(event.currentTarget))) ?? undefined;
+      isDone = true;
       if (!result) dialog?.close();
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
@@ -34,9 +38,19 @@
       isLoading = false;
     }
   }
+
+  /** Browsers do not always let a page prevent Escape from closing a dialog. */
+  async function closed() {
+    if (isDone || !mayCancel) return close();
+    dialog.showModal();
+    if (!(await mayCancel())) return;
+    // Unlike its removal, this returns the focus.
+    isDone = true;
+    dialog.close();
+  }
 </script>
 
-<dialog bind:this={dialog} class={{ isWide }} aria-label={title} onclose={close}>
+<dialog bind:this={dialog} class={{ isWide }} aria-label={title} onclose={closed}>
   <form onsubmit={submitted}>
     <h2>{title}</h2>
     {#if result}<pre role="status">{result.join("\n")}</pre>{:else}{@render children?.()}{/if}

@@ -11,6 +11,8 @@
   let details: HTMLDetailsElement;
 
   function leave(event: Event) {
+    // The panel waits for the answer to its question.
+    if ((event.target as Element).closest?.("dialog")) return;
     if (event instanceof KeyboardEvent ? event.key === "Escape" : !details.contains(event.target as Node)) {
       open = false;
     }

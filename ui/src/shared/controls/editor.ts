@@ -88,6 +88,18 @@ const errorMark = StateField.define<DecorationSet>({
   provide: (field) => EditorView.decorations.from(field),
 });
 
+/** Chrome would carry the replaced text's color over in an inline style, which the policy forbids. */
+const typeOverSelection = EditorView.domEventHandlers({
+  beforeinput({ inputType, data: text }, view) {
+    const { from, to, empty } = view.state.selection.main;
+    if (inputType !== "insertText" || !text || empty) return false;
+    const insert = () => view.state.update(view.state.replaceSelection(text), { userEvent: "input.type" });
+    const handlers = view.state.facet(EditorView.inputHandler);
+    if (!handlers.some((handle) => handle(view, from, to, text, insert))) view.dispatch(insert());
+    return true;
+  },
+});
+
 export function createEditor(host: HTMLElement, language: Language, text: string, run: () => void): Editor {
   const root = host.shadowRoot ?? host.attachShadow({ mode: "open" });
   const start = () => (run(), true);
@@ -106,6 +118,7 @@ export function createEditor(host: HTMLElement, language: Language, text: string
         history(),
         drawSelection(),
         closeBrackets(),
+        typeOverSelection,
         language.extensions,
         syntaxHighlighting(colors),
         EditorView.lineWrapping,
