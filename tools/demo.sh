@@ -5,9 +5,9 @@
 
 INCIDENTS=(lock bad-instance cpu crash oom packet-loss bad-deployment)
 demo_usage="usage: ./dev demo [--once] [--seconds N] [--incident NAME]
-       ./dev demo --fleet [reference | small | tiny]
+       ./dev demo --fleet [small | reference | tiny]
   --incident  switches on one of: ${INCIDENTS[*]} none
-  --fleet     generates the data of 5,000, 500 or 50 pods instead of running an agent and the shop"
+  --fleet     generates the traffic of 500, 5,000 or 50 pods instead of running the shop"
 
 SHOP_PYTHON=$CACHE/shop
 PROGRAMS=$CARGO_TARGET_DIR/debug

@@ -1,63 +1,68 @@
-//! Measures the UI's pages, the dashboards and the detector on a generated fleet, during ingestion.
+//! Measures pages, the rollup job, ingestion and disk on a generated fleet with real agents.
 //!
-//! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and what to measure if not
-//! everything: parts of the names of pages, `ui` for those of the UI, or `jobs`. `--shards=N` divides the
-//! store. With `--serve`, it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
+//! It fails if the fleet's counts differ from its ledger. With `--serve`, it only runs the fleet until
+//! Ctrl-C, for `./dev demo --fleet`.
 // bench: fleet.txt
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the results are the output")]
 
+#[path = "fleet_speed/pages.rs"]
+mod pages;
+#[path = "fleet_speed/sizing.rs"]
+mod sizing;
+
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use metaflow_cluster_tests::fleet::{
-    Fleet, Size,
-    pages::{self, Cost, Loader},
-};
+use anyhow::{Context as _, Result, bail, ensure};
+use metaflow_cluster_tests::fleet::{Fleet, Size};
 use metaflow_testkit::wait_for;
 
-const USAGE: &str =
-    "usage: fleet_speed [--serve] [--shards=1..16] [reference | small | tiny] [PAGE | ui | jobs]...";
-const RANGES: [(&str, u32); 3] = [("15m", 900), ("24h", 86_400), ("30d", 30 * 86_400)];
-/// Two runs of the jobs and rules with the longest interval.
-const BACKGROUND_PERIOD: Duration = Duration::from_secs(120);
+const USAGE: &str = "usage: fleet_speed [small | reference | tiny] [OPTION]... [PART]...
+
+The options change the size, in their order:
+  --hosts=N    hosts, each with an agent process
+  --rate=N     requests per second
+  --minutes=N  minutes of requests at the start
+  --times=N    N times the services, hosts and requests
+  --shards=N   store servers, each with a node
+  --serve      only runs the fleet
+
+The first five parts are the default:
+  disk     the bytes of a request in each table
+  job      a minute of the rollup job, the detector and all processes
+  viewers  50 viewers of different pages, against one
+  main     the first screen, the map, a service's page, the request list and a trace
+  wide     the first screen with 20,000 services on 100,000 hosts
+  all      all pages, dashboards and commands
+  TEXT     those with this text in their names";
+const PARTS: [&str; 5] = ["disk", "job", "viewers", "main", "wide"];
 /// Leaves time for a second attempt, because one can take over 30 seconds.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(300);
-const ROUNDS: usize = 3;
-/// A page that costs more is loaded once.
-const REPEATED_CPU_MAX: Duration = Duration::from_secs(5);
-/// A load that follows another sooner could be served from the node's caches.
-const PAUSE: Duration = Duration::from_secs(5);
-/// The log line and the trace that a loader searches for must stay within the shortest range.
-const LOADER_AGE_MAX: Duration = Duration::from_secs(300);
+/// Merges of new rows take less.
+const MERGE_SECONDS_MAX: u32 = 3;
+const SETTLING_TIMEOUT: Duration = Duration::from_secs(300);
+
+struct Arguments {
+    size: Size,
+    parts: Vec<String>,
+    serves: bool,
+}
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let (flags, words): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
-    let mut size = Size::from_name(words.first().map_or("reference", String::as_str)).context(USAGE)?;
-    for flag in flags.iter().filter(|flag| *flag != "--serve") {
-        let shards = flag.strip_prefix("--shards=").and_then(|it| it.parse().ok());
-        size.shards = shards.filter(|it| (1..=16).contains(it)).context(USAGE)?;
-    }
+    let arguments = Arguments::parse(std::env::args().skip(1)).context(USAGE)?;
     let dir = tempfile::tempdir()?;
     let run = async {
         let started = Instant::now();
-        let progress = |step: &str| eprintln!("{:4} s: generating {step}", started.elapsed().as_secs());
-        let fleet = Fleet::start(dir.path(), size, progress).await?;
-        println!(
-            "{} services, {} pods, {} hosts, {} links, {} shards: generated in {} s, {} MB",
-            size.services,
-            size.pods(),
-            size.hosts,
-            size.links(),
-            size.shards,
-            started.elapsed().as_secs(),
-            fleet.store_bytes().await? / 1_000_000
-        );
-        if !flags.iter().any(|flag| flag == "--serve") {
-            return fleet.while_ingesting(measure(&fleet, words.get(1..).unwrap_or_default())).await;
+        let progress = |step: &str| eprintln!("{:4} s: {step}", started.elapsed().as_secs());
+        let mut fleet = Fleet::start(dir.path(), arguments.size, progress).await?;
+        sizing::print_fleet(&fleet, arguments.size);
+        if arguments.serves || arguments.loads_pages() {
+            fleet.add_history(progress).await?;
+        }
+        if !arguments.serves {
+            return fleet.while_ingesting(Box::pin(measure(&fleet, &arguments, progress))).await;
         }
         println!("Open {} in a browser. Ctrl-C stops the demo.", fleet.node.http_url());
-        println!("Pages are slower at first, while the store merges the generated rows.");
         fleet.while_ingesting(std::future::pending()).await
     };
     let result = tokio::select! {
@@ -69,69 +74,86 @@ async fn main() -> Result<()> {
     result.and(wait_for("the data to be deleted", REMOVE_TIMEOUT, remove).await)
 }
 
-async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
-    let is_wanted = |matches: &dyn Fn(&str) -> bool| wanted.is_empty() || wanted.iter().any(|it| matches(it));
-    eprintln!("waiting for merges");
-    if !fleet.wait_until_settled().await? {
-        println!("The store is still merging the generated rows, which raises these figures.");
-    }
-    if is_wanted(&|word| word == "jobs") {
-        println!("\nWithout users, in percent of one core:");
-        let costs = pages::background(fleet, BACKGROUND_PERIOD).await?;
-        for (name, cost) in
-            ["the detector's statements", "rollups, other jobs and the node"].into_iter().zip(costs)
-        {
-            let share = 100.0 * cost.cpu().div_duration_f64(cost.elapsed);
-            let (rows, peak) = (cost.rows_read / cost.elapsed.as_secs().max(1), cost.peak_bytes >> 20);
-            println!("{name:34} {share:5.1} %, {rows} rows read per second, peak {peak} MiB");
+impl Arguments {
+    fn parse(words: impl Iterator<Item = String>) -> Result<Self> {
+        let (options, mut parts): (Vec<_>, Vec<_>) = words.partition(|word| word.starts_with("--"));
+        let named = parts.first().and_then(|word| Size::from_name(word));
+        if named.is_some() {
+            parts.remove(0);
         }
-    }
-    let (mut loader, mut started) = (Loader::start(fleet).await?, Instant::now());
-    let pages = loader.pages.iter().filter(|page| {
-        is_wanted(&|word| if word == "ui" { !page.contains('/') } else { page.contains(word) })
-    });
-    let ranges =
-        |page: &str| if ["diagnosis", "cli/top"].contains(&page) { &[("", 0)][..] } else { &RANGES[..] };
-    let mut results: Vec<_> =
-        pages.flat_map(|page| ranges(page).iter().map(|range| (page.clone(), range, vec![]))).collect();
-    for _ in 0..ROUNDS {
-        for (page, (range, seconds), loads) in &mut results {
-            if loads.first().is_none_or(|(cost, _): &(Cost, _)| cost.cpu() < REPEATED_CPU_MAX) {
-                if started.elapsed() > LOADER_AGE_MAX {
-                    (loader, started) = (Loader::start(fleet).await?, Instant::now());
-                }
-                tokio::time::sleep(PAUSE).await;
-                let (cost, error) = loader.load(page, *seconds).await?;
-                eprintln!(
-                    "{page} {range}: {:.2} s {}",
-                    cost.cpu().as_secs_f64(),
-                    error.as_deref().unwrap_or("")
-                );
-                loads.push((cost, error));
+        let mut size = named.unwrap_or(Size::SMALL);
+        for option in options.iter().filter(|option| *option != "--serve") {
+            let (name, value) = option.split_once('=').unwrap_or_default();
+            match (name, value.parse::<u32>()) {
+                ("--hosts", Ok(hosts @ 1..=10_000)) => size.hosts = hosts,
+                ("--rate", Ok(rate @ 50..=1_000_000)) => size.requests_per_second = rate,
+                ("--minutes", Ok(minutes @ 2..=60)) => size.minutes = minutes,
+                ("--times", Ok(factor @ 1..=10)) => size = size.times(factor),
+                ("--shards", Ok(shards @ 1..=16)) => size.shards = shards,
+                _ => bail!("{option} is unknown or out of range"),
             }
         }
-    }
-    println!("\nThe median of up to {ROUNDS} loads. Times are in seconds, and the peak is one statement's.");
-    println!(
-        "{:29} {:>7} {:>7} {:>7} {:>7} statements   rows read peak MiB largest shard",
-        "", "CPU", "node", "store", "wall"
-    );
-    for (page, (range, _), mut loads) in results {
-        loads.sort_by_key(|(cost, _)| cost.cpu());
-        let (cost, _) = &loads[loads.len() / 2];
-        let Cost { node_cpu, store_cpu, elapsed, statements, rows_read, shard_rows_read_max, peak_bytes } =
-            cost;
-        let [cpu, node, store, wall] =
-            [cost.cpu(), *node_cpu, *store_cpu, *elapsed].map(|it| it.as_secs_f64());
-        println!(
-            "{page:25} {range:3} {cpu:7.2} {node:7.2} {store:7.2} {wall:7.2} \
-             {statements:10} {rows_read:11} {:8} {:11} %",
-            peak_bytes >> 20,
-            (100 * shard_rows_read_max).checked_div(*rows_read).unwrap_or(0)
-        );
-        if let Some(error) = loads.iter().find_map(|(_, error)| error.as_ref()) {
-            println!("  failed: {error}");
+        if parts.is_empty() {
+            parts.extend(PARTS.map(str::to_owned));
         }
+        Ok(Self { size, parts, serves: options.iter().any(|option| option == "--serve") })
     }
+
+    fn has(&self, part: &str) -> bool {
+        self.parts.iter().any(|own| own == part)
+    }
+
+    fn loads_pages(&self) -> bool {
+        self.parts.iter().any(|part| !["disk", "job", "wide"].contains(&part.as_str()))
+    }
+
+    fn has_page(&self, page: &str) -> bool {
+        let is_named = |part: &String| !PARTS.contains(&part.as_str()) && page.contains(part.as_str());
+        self.has("all") || self.has("main") && pages::MAIN.contains(&page) || self.parts.iter().any(is_named)
+    }
+}
+
+async fn measure(fleet: &Fleet, arguments: &Arguments, progress: impl Fn(&str)) -> Result<()> {
+    progress("comparing the counts with the ledger");
+    fleet.check_ledger().await?;
+    if arguments.has("disk") {
+        progress("measuring the disk");
+        sizing::print_disk(fleet, arguments.size).await?;
+    }
+    progress("waiting for merges and the detector");
+    if wait_for_merges(fleet).await.is_err() {
+        println!("\nThe store is still merging the generated rows, which raises these figures.");
+    }
+    fleet.wait_for_detector().await?;
+    if arguments.has("job") {
+        progress("measuring a minute without users");
+        sizing::print_background(fleet).await?;
+    }
+    if arguments.has("viewers") {
+        progress("measuring viewers");
+        pages::print_viewers(fleet, arguments.size).await?;
+    }
+    if arguments.loads_pages() {
+        progress("measuring pages");
+        pages::print_pages(fleet, |page| arguments.has_page(page)).await?;
+    }
+    let (requests, megabytes) = (fleet.check_ledger().await?, fleet.store_bytes().await? / 1_000_000);
+    println!("\nSQL and pages count the ledger's {requests} requests exactly. The store has {megabytes} MB.");
+    if arguments.has("wide") {
+        progress("multiplying the rollups");
+        pages::print_wide(fleet).await?;
+    }
+    progress("done");
     Ok(())
+}
+
+async fn wait_for_merges(fleet: &Fleet) -> Result<()> {
+    let sql = format!("SELECT count() FROM system.merges WHERE elapsed > {MERGE_SECONDS_MAX}");
+    wait_for("the merges", SETTLING_TIMEOUT, async || {
+        for client in fleet.clients() {
+            ensure!(client.numbers(&sql).await? == [0], "a long one is running");
+        }
+        Ok(())
+    })
+    .await
 }

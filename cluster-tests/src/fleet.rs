@@ -1,263 +1,306 @@
-//! A generated fleet: a store that is filled by `INSERT ... SELECT`, and a real node in front of it.
+//! A fleet of real agents, nodes and stores, with generated traffic.
 //!
-//! Agents and ingestion are left out, because they would need the machine for themselves. What remains is
-//! what the cost of queries depends on: `names` after months of pod churn, a `history` of rollups, and
-//! `traffic` and `telemetry` that continue in real time. [`pages`] loads the UI's pages and the
-//! dashboards, and measures them.
+//! ```text
+//! traffic --packets--> agents --rows--> node --> store <--SQL-- history
+//!    |  '----spans---------------------> ^ |
+//!    |       discovery ----pods----------' '--> pages, and their costs
+//!    '-----> ledger <--counts--------------'
+//! ```
+//!
+//! The agents first catch up on the last minutes, and then continue in real time. Only `history`, which would
+//! take them days, is inserted into the store directly. [`disk`] measures what their rows take there.
 
+mod agents;
+pub mod clock;
+pub mod costs;
+mod discovery;
+pub mod disk;
 mod history;
-mod names;
+mod ledger;
 pub mod pages;
+mod size;
 mod spans;
 mod sql;
-mod telemetry;
 mod traffic;
-mod usage;
 
-use std::{convert::Infallible, ops::Range, path::Path, time::Duration};
+use std::{convert::Infallible, path::Path, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
-use metaflow_counting::sql::table_name;
-use metaflow_schema::{ddl::record_shared_names, tables::rollup::PROGRESS};
+use metaflow_counting::{
+    job::closed_until,
+    sql::{table_name, within},
+};
+use metaflow_schema::{
+    TABLES,
+    ddl::RESOURCES,
+    enums::Kind,
+    tables::{
+        APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG,
+        rollup::{DATABASE, PROGRESS},
+    },
+};
 use metaflow_testkit::{Node, Store, cluster, free_port, tail, wait_for};
-use tokio::time::Instant;
+use tokio::{
+    process::Child,
+    sync::{Mutex, watch},
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
-use history::PATTERN_SECONDS;
+use costs::{Usage, Work};
+pub use history::wide;
+use history::{names, rollups, telemetry};
+use ledger::Ledger;
+pub use size::{Size, namespace_name, service_name};
 pub use sql::Client;
+use traffic::Traffic;
 
-/// A fleet that has started has raw rows for at least this long.
-pub const RAW_SECONDS: u32 = 900;
-/// Raw rows and rollups take about this many times as long to generate as names, logs and samples.
-const REMAINING_TIME_FACTOR: u32 = 5;
-/// A node under load inserts about this often.
-const INSERT_INTERVAL: Duration = Duration::from_secs(5);
-/// Agents send a second's rows after it has ended.
-const DELAY_SECONDS: u32 = 2;
-/// Bounds the memory of an insert. A link has a row per second and table, so this is a minute of the
-/// reference fleet.
-const CHUNK_ROWS: u32 = 1_200_000;
-/// Rows and rollups that are further behind have not caught up.
-const BEHIND_SECONDS_MAX: u32 = 30;
-const ROLLUP_TIMEOUT: Duration = Duration::from_secs(900);
-/// Merges of new rows take less.
-const MERGE_SECONDS_MAX: u64 = 20;
-/// Also enough for the detector's first round, before which each page runs its own.
-const QUIET_PERIOD: Duration = Duration::from_secs(80);
-/// Leaves time for the measurements before the store is full.
-const SETTLING_TIMEOUT: Duration = Duration::from_secs(600);
-const STORE_BYTES_MAX: u64 = 10_000_000_000;
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Agents hold back old packets for up to 15 seconds, and the first rows then wait for many new names.
+const STALL_TIMEOUT: Duration = Duration::from_secs(90);
+const ROLLUP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The job finds late rows within a minute.
+const LATE_ROWS_TIMEOUT: Duration = Duration::from_secs(90);
+/// A node holds the detector back for its first minute.
+const DETECTOR_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The dimensions of a fleet. Each service has four client services, so each pod has four links.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Size {
-    pub services: u32,
-    pub pods_per_service: u32,
-    pub hosts: u32,
-    pub log_lines_per_second: u32,
-    /// Each has a store server and a node, and the rows of an equal number of hosts.
-    pub shards: u32,
-}
-
-impl Size {
-    /// 5,000 pods, 20,000 links, and four million log lines per hour.
-    pub const REFERENCE: Self =
-        Self { services: 500, pods_per_service: 10, hosts: 600, log_lines_per_second: 1_111, shards: 1 };
-    /// The same services and edges with a tenth of the pods.
-    pub const SMALL: Self =
-        Self { pods_per_service: 1, hosts: 60, log_lines_per_second: 111, ..Self::REFERENCE };
-    pub const TINY: Self =
-        Self { services: 25, pods_per_service: 2, hosts: 6, log_lines_per_second: 11, shards: 1 };
-
-    pub fn from_name(name: &str) -> Option<Self> {
-        let all = [("reference", Self::REFERENCE), ("small", Self::SMALL), ("tiny", Self::TINY)];
-        all.into_iter().find(|(known, _)| *known == name).map(|(_, size)| size)
-    }
-
-    pub fn pods(self) -> u32 {
-        self.services * self.pods_per_service
-    }
-
-    pub fn links(self) -> u32 {
-        self.pods() * traffic::CLIENTS_PER_SERVICE
-    }
-}
-
-/// A running fleet. Dropping this kills its nodes and its stores.
+/// A running fleet. Dropping this kills its processes.
 pub struct Fleet {
     /// The node and the client of the first shard.
     pub node: Node,
     pub client: Client,
+    pub catch_up: CatchUp,
     others: Vec<(Node, Client)>,
-    size: Size,
-    /// The Unix second of the first raw row, which starts a minute.
-    pub first_second: u32,
-    /// The end of the rows that [`Self::start`] generated.
-    pub filled_until: u32,
-    _stores: Vec<Store>,
+    traffic: Traffic,
+    agents: Vec<Child>,
+    stores: Vec<Store>,
+    /// They send the fleet's data, and end only by failing.
+    senders: Mutex<JoinSet<Result<Infallible>>>,
+}
+
+/// What it has cost to store the agents' backlog.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CatchUp {
+    pub requests: u64,
+    /// That of the stores includes their merges so far, but not the job.
+    pub usage: Usage,
 }
 
 impl Fleet {
-    /// Generates a fleet up to now, and starts its node. `progress` receives the name of each step.
+    /// Returns when the job has closed the minutes of the backlog. `progress` receives the name of each step.
     pub async fn start(dir: &Path, size: Size, progress: impl Fn(&str)) -> Result<Self> {
+        progress("starting the stores, nodes and agents");
         let (mut others, stores) = start_shards(dir, size.shards).await?;
+        let servers = Vec::from_iter(others.iter().map(|(node, _)| node.grpc_address()));
+        let mut agents = agents::start(dir, size, &servers)?;
+        let inputs = Vec::from_iter(agents.iter_mut().filter_map(|agent| agent.stdin.take()));
         let (node, client) = others.remove(0);
-        let started = client.now().await?;
-        let first_second = (started - RAW_SECONDS) / 60 * 60;
-        let filled_until = first_second;
-        let mut fleet = Self { node, client, others, size, first_second, filled_until, _stores: stores };
+        let traffic = Traffic { size, first_second: (clock::seconds() / 60 - size.minutes) * 60 };
+        let (catch_up, senders) = (CatchUp::default(), Mutex::default());
+        let mut fleet = Self { node, client, catch_up, others, traffic, agents, stores, senders };
+        fleet.senders.get_mut().spawn(discovery::report(traffic, fleet.node.grpc_url()));
+        fleet.wait_for_resources().await?;
+        fleet.change_a_name().await?;
 
-        // One merge at the end takes the place of several rounds of them.
-        fleet.execute_on_shards(|_| vec!["SYSTEM STOP MERGES".to_owned()]).await?;
-        progress("names");
-        fleet.execute_on_shards(|shard| names::statements(size, shard, started)).await?;
-        progress("logs and samples");
-        fleet.execute_on_shards(|shard| telemetry::history(size, shard, first_second)).await?;
-        fleet.first_second = first_raw_second(started, fleet.client.now().await?);
-        let rest = first_second..fleet.first_second;
-        fleet.execute_on_shards(|shard| telemetry::statements(size, shard, &rest)).await?;
-        fleet.execute_on_shards(|_| telemetry::summaries(first_second)).await?;
-        fleet.execute_on_shards(|_| vec![record_shared_names(names::checked_version(started))]).await?;
-        progress("30 days of rollups");
-        fleet.filled_until = fleet.first_second + PATTERN_SECONDS;
-        fleet.fill(fleet.first_second..fleet.filled_until).await?;
-        fleet.age_rollups().await?;
-        progress("requests and flows");
-        // The clock has moved on after each pass.
-        while fleet.client.now().await? > fleet.filled_until + BEHIND_SECONDS_MAX {
-            fleet.filled_until = fleet.fill_from(fleet.filled_until).await?;
-        }
-        progress("their rollups");
-        fleet.node.restart().await?;
-        fleet.wait_for_rollups().await?;
-        fleet.execute_on_shards(|_| vec!["SYSTEM START MERGES".to_owned()]).await?;
-        for (node, _) in &mut fleet.others {
-            node.restart().await?;
-        }
+        progress("sending the packets of the backlog");
+        fleet.senders.get_mut().spawn(agents::feed(traffic, inputs));
+        fleet.catch_up = fleet.while_ingesting(fleet.measure_catch_up()).await?;
+
+        progress("sending its spans");
+        let (sent, mut sent_until) = watch::channel(0);
+        fleet.senders.get_mut().spawn(spans::send(traffic, fleet.node.http_url(), sent));
+        let spans = async {
+            // Without a sender, its task has the error.
+            if sent_until.wait_for(|until| *until >= traffic.backlog().end).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        };
+        fleet.while_ingesting(spans).await?;
+
+        // The job has computed most minutes repeatedly, which it does not on a fleet that has been running.
+        progress("computing its rollups");
+        let tables = TABLES.iter().filter(|table| table.database == DATABASE);
+        let truncations = tables.map(|table| format!("TRUNCATE TABLE {}", table_name(table))).collect();
+        fleet.rewrite_rollups(vec![truncations]).await?;
         Ok(fleet)
     }
 
-    /// Lets the node's job compute the first minutes, and repeats them.
-    async fn age_rollups(&mut self) -> Result<()> {
-        self.node.restart().await?;
-        let sql = history::published_seconds(self.first_second);
-        wait_for("the first rollups", ROLLUP_TIMEOUT, async || {
-            let [seconds] = self.client.numbers(&sql).await?;
-            ensure!(seconds == u64::from(PATTERN_SECONDS), "{seconds} s are published");
-            Ok(())
+    /// Gives the fleet old names, rollups, logs and samples, which most pages need.
+    pub async fn add_history(&mut self, progress: impl Fn(&str)) -> Result<()> {
+        let (Traffic { size, first_second }, now) = (self.traffic, clock::seconds());
+        ensure!(size.minutes * 60 > rollups::PATTERN_SECONDS, "a history needs 5 minutes of requests");
+        progress("generating names, logs and samples");
+        self.execute_on_shards(|shard| {
+            [names::statements(size, shard, first_second), telemetry::history(size, shard, now)].concat()
         })
         .await?;
-        self.node.terminate().await?;
-        for stage in history::stages(self.size, self.first_second) {
-            self.client.execute_all(stage).await?;
-        }
-        // The job has taken the minutes without rows for complete.
-        self.client.execute(&format!("TRUNCATE TABLE {}", table_name(&PROGRESS))).await.map(drop)
+        self.execute_on_shards(|_| telemetry::summaries(now)).await?;
+        let shards = self.clients().cloned().collect();
+        self.senders.get_mut().spawn(history::continue_telemetry(size, shards, now));
+
+        progress("generating 30 days of rollups");
+        let mut stages = rollups::stages(self.traffic);
+        // The job has taken the hours before the first request for complete.
+        stages.push(vec![format!("TRUNCATE TABLE {}", table_name(&PROGRESS))]);
+        self.rewrite_rollups(stages).await
     }
 
-    /// Continues the rows until the job has worked off its backlog, for as long as that keeps shrinking.
-    async fn wait_for_rollups(&mut self) -> Result<()> {
-        let (mut least_backlog, mut deadline) = (u64::MAX, Instant::now());
-        let sql = format!("SELECT argMax(minutes_until, version) FROM {}", table_name(&PROGRESS));
-        loop {
-            self.filled_until = self.fill_from(self.filled_until).await?;
-            let [until] = self.client.numbers(&sql).await?;
-            let backlog = u64::from(self.filled_until).saturating_sub(until);
-            let is_filled = self.filled_until >= self.first_second + RAW_SECONDS;
-            if is_filled && backlog <= 60 + u64::from(BEHIND_SECONDS_MAX) {
-                return Ok(());
-            }
-            if backlog < least_backlog {
-                (least_backlog, deadline) = (backlog, Instant::now() + ROLLUP_TIMEOUT);
-            }
-            ensure!(
-                Instant::now() < deadline,
-                "the rollups are not catching up; on a slow machine, use the size `small`:\n{}",
-                tail(&self.node.log())
-            );
-            tokio::time::sleep(INSERT_INTERVAL).await;
-        }
-    }
-
-    /// Waits until the generated rows are merged as on a fleet that has been running. Returns whether they
-    /// are: a slow machine may never be without a large merge.
-    pub async fn wait_until_settled(&self) -> Result<bool> {
-        let merges = format!("SELECT count() FROM system.merges WHERE elapsed > {MERGE_SECONDS_MAX}");
-        let (started, mut last_merge) = (Instant::now(), Instant::now());
-        while last_merge.elapsed() < QUIET_PERIOD && started.elapsed() < SETTLING_TIMEOUT {
-            tokio::time::sleep(INSERT_INTERVAL).await;
-            if self.client.numbers(&merges).await? != [0] {
-                last_merge = Instant::now();
-            }
-        }
-        Ok(last_merge.elapsed() >= QUIET_PERIOD)
-    }
-
-    /// Continues the rows in real time, until that fails or the store is full.
-    pub async fn ingest(&self) -> Result<Infallible> {
-        let (mut filled_until, mut ticks) = (self.filled_until, tokio::time::interval(INSERT_INTERVAL));
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            filled_until = self.fill_from(filled_until).await?;
-            let bytes = self.store_bytes().await?;
-            ensure!(bytes < STORE_BYTES_MAX, "the store has reached {} GB", bytes / 1_000_000_000);
-        }
-    }
-
-    /// Runs `work` during [`Self::ingest`].
+    /// Runs `work`, unless the fleet's data stops meanwhile.
     pub async fn while_ingesting<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
-            Err(error) = self.ingest() => Err(error).context("failed to continue the fleet's rows"),
+            Some(ended) = async { self.senders.lock().await.join_next().await } => {
+                let Err(error) = ended?;
+                Err(error.context("failed to continue the fleet's data"))
+            }
             result = work => result,
         }
     }
 
-    pub async fn store_bytes(&self) -> Result<u64> {
-        let mut total = 0;
-        for (_, client) in self.shards() {
-            total +=
-                client.numbers::<1>("SELECT sum(bytes_on_disk) FROM system.parts WHERE active").await?[0];
-        }
-        Ok(total)
+    /// Fails unless SQL and pages count exactly the requests of all closed minutes. Returns their number.
+    pub async fn check_ledger(&self) -> Result<u64> {
+        let ledger = Ledger::new(self.traffic, self.first_second()..self.closed_until().await?);
+        wait_for("the counts of the ledger", LATE_ROWS_TIMEOUT, async || ledger.check(&self.node).await)
+            .await?;
+        Ok(ledger.requests())
     }
 
-    /// The number and the client of each shard.
-    pub fn shards(&self) -> impl Iterator<Item = (u32, &Client)> {
-        (0..).zip([&self.client].into_iter().chain(self.others.iter().map(|(_, client)| client)))
-    }
-
-    async fn execute_on_shards(&self, statements: impl Fn(u32) -> Vec<String>) -> Result<()> {
-        try_join_all(self.shards().map(|(shard, client)| client.execute_all(statements(shard))))
-            .await
-            .map(drop)
-    }
-
-    /// Generates the rows from a second up to the present, and returns their end.
-    async fn fill_from(&self, first: u32) -> Result<u32> {
-        let end = (self.client.now().await? - DELAY_SECONDS).max(first);
-        self.fill(first..end).await.map(|()| end)
-    }
-
-    async fn fill(&self, all: Range<u32>) -> Result<()> {
-        let step = CHUNK_ROWS / self.size.links();
-        let chunks = all.clone().step_by(step as usize).map(|from| from..all.end.min(from + step));
-        self.execute_on_shards(|shard| {
-            let traffic = |seconds| traffic::statements(self.size, shard, self.first_second, &seconds);
-            chunks.clone().flat_map(traffic).chain(telemetry::statements(self.size, shard, &all)).collect()
+    /// Until the detector's first round, each page runs its own, which reads more than most pages do.
+    pub async fn wait_for_detector(&self) -> Result<()> {
+        self.nodes().try_for_each(Node::end_warm_up)?;
+        wait_for("the detector's first round", DETECTOR_TIMEOUT, async || {
+            let incidents = self.node.get(&format!("/v1/incidents?from={}", clock::seconds() - 10)).await?;
+            ensure!(incidents["unchecked"].as_array().is_some_and(Vec::is_empty), "{incidents}");
+            Ok(())
         })
         .await
     }
+
+    /// From the next window on, nodes then use nothing that they have cached for pages.
+    pub async fn change_a_name(&self) -> Result<()> {
+        let (kind, version) = (Kind::PodNs as u8, clock::micros() / 1_000);
+        let sql = format!(
+            "INSERT INTO {RESOURCES} (kind, key, name, version) SELECT {kind}, 'unused', 'unused-{version}', \
+             {version}"
+        );
+        self.execute_on_shards(|_| vec![sql.clone()]).await
+    }
+
+    /// The Unix second of the first request, which starts a minute.
+    pub fn first_second(&self) -> u32 {
+        self.traffic.first_second
+    }
+
+    pub async fn store_bytes(&self) -> Result<u64> {
+        sql::store_bytes(&Vec::from_iter(self.clients().cloned())).await
+    }
+
+    /// One for each shard.
+    pub fn clients(&self) -> impl Iterator<Item = &Client> {
+        [&self.client].into_iter().chain(self.others.iter().map(|(_, client)| client))
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = &Node> {
+        [&self.node].into_iter().chain(self.others.iter().map(|(node, _)| node))
+    }
+
+    /// The end of the minutes that the job has computed.
+    async fn closed_until(&self) -> Result<u32> {
+        let sql = format!("SELECT argMax(minutes_until, version) FROM {}", table_name(&PROGRESS));
+        let [until] = self.client.numbers(&sql).await?;
+        Ok(until.try_into()?)
+    }
+
+    async fn execute_on_shards(&self, statements: impl Fn(u32) -> Vec<String>) -> Result<()> {
+        let shards = (0..).zip(self.clients());
+        try_join_all(shards.map(|(shard, client)| client.execute_all(statements(shard)))).await.map(drop)
+    }
+
+    /// Rows that arrived before their pods and hosts would have only addresses.
+    async fn wait_for_resources(&self) -> Result<()> {
+        let (size, provider) = (self.traffic.size, discovery::PROVIDER);
+        let expected = discovery::resource_count(size);
+        let sql = format!(
+            "SELECT countIf(kind = {} AND attributes['ip'] != ''), \
+             countIf(source = '{provider}' AND until = 0) FROM {RESOURCES} FINAL",
+            Kind::Host as u8
+        );
+        wait_for("the hosts and pods to be known", START_TIMEOUT, async || {
+            for node in self.nodes() {
+                let known = node.metric(&format!("metaflow_resources{{source=\"{provider}\"}}")).await?;
+                ensure!(known >= f64::from(expected), "a node has {known} of {expected} resources");
+            }
+            let [hosts, stored] = self.client.numbers(&sql).await?;
+            ensure!(hosts == u64::from(size.hosts), "{hosts} of {} hosts are stored", size.hosts);
+            ensure!(stored >= u64::from(expected), "{stored} of {expected} resources are stored");
+            Ok(())
+        })
+        .await
+        .with_context(|| tail(&self.node.log()))
+    }
+
+    async fn measure_catch_up(&self) -> Result<CatchUp> {
+        let (mut usage, interval, ()) = Usage::of(self, self.wait_for_backlog()).await?;
+        let seconds = clock::seconds() - self.first_second();
+        for work in [Work::Job, Work::Detector, Work::Fixture] {
+            usage.stores = usage.stores.saturating_sub(interval.cost(self, work).await?.store_cpu());
+        }
+        Ok(CatchUp { requests: u64::from(seconds) * u64::from(self.traffic.size.requests_per_second), usage })
+    }
+
+    /// Waits until the request log and both tables of request metrics have all observations of the backlog.
+    async fn wait_for_backlog(&self) -> Result<()> {
+        let backlog = self.traffic.backlog();
+        let counts =
+            [(&L7_FLOW_LOG, "1"), (&APPLICATION_MAP_1S, "request"), (&APPLICATION_MAP_1M, "request")].map(
+                |(table, each)| {
+                    format!("(SELECT sum({each}) FROM {} WHERE {})", table_name(table), within(&backlog))
+                },
+            );
+        let sql = format!("SELECT {}", counts.join(", "));
+        let expected = Ledger::new(self.traffic, backlog).observations;
+        let (mut stored, mut changed) = ([0; 3], Instant::now());
+        while stored != [expected; 3] {
+            sleep(POLL_INTERVAL).await;
+            let before = std::mem::take(&mut stored);
+            for client in self.clients() {
+                let own = client.numbers::<3>(&sql).await?;
+                stored = std::array::from_fn(|table| stored[table] + own[table]);
+            }
+            if stored != before {
+                changed = Instant::now();
+            }
+            if changed.elapsed() > STALL_TIMEOUT || stored.iter().any(|count| *count > expected) {
+                bail!(
+                    "the tables have {stored:?} observations instead of {expected}:\n{}",
+                    tail(&self.node.log())
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs each stage of statements while the job's node is stopped. Once that has started again, it
+    /// searches all minutes for rows that the rollups lack. Agents spool theirs meanwhile.
+    async fn rewrite_rollups(&mut self, stages: Vec<Vec<String>>) -> Result<()> {
+        self.node.terminate().await?;
+        for stage in stages {
+            self.client.execute_all(stage).await?;
+        }
+        self.node.restart().await?;
+        let (due_until, _) = closed_until(clock::seconds());
+        let closed = wait_for("the job to catch up", ROLLUP_TIMEOUT, async || {
+            let until = self.closed_until().await?;
+            ensure!(until >= due_until, "it has reached {until} of {due_until}:\n{}", tail(&self.node.log()));
+            Ok(())
+        });
+        self.while_ingesting(closed).await
+    }
 }
 
-/// Where the raw rows must begin, so that they span [`RAW_SECONDS`] once they have caught up with the clock.
-fn first_raw_second(started: u32, now: u32) -> u32 {
-    let remaining = now.saturating_sub(started) * REMAINING_TIME_FACTOR;
-    (now - RAW_SECONDS.saturating_sub(remaining).max(PATTERN_SECONDS)) / 60 * 60
-}
-
-/// Has each shard's node create its tables and find the others. The nodes are then stopped, because their
-/// jobs must not run on rows that are still being generated.
+/// Starts a store and a node for each shard, and waits until the nodes have found all stores.
 async fn start_shards(dir: &Path, count: u32) -> Result<(Vec<(Node, Client)>, Vec<Store>)> {
     let (password, ports) = (dir.join("password"), Vec::from_iter((0..count).map(|_| free_port())));
     std::fs::write(&password, cluster::SECRET.replace(' ', "-"))?;
@@ -270,7 +313,8 @@ async fn start_shards(dir: &Path, count: u32) -> Result<(Vec<(Node, Client)>, Ve
         let store = Store::start_with(&home, &arguments).await?;
         let mut settings = store.settings.clone();
         if count > 1 {
-            settings += &format!("shard = {shard}\n{}region = \"eu\"\n", cluster::table(dir, *port, &ports)?);
+            let table = cluster::table(dir, *port, &ports)?;
+            settings += &format!("shard = {shard}\n{table}{}region = \"eu\"\n", cluster::TOLERATE_STALLS);
         }
         let mut node = Node::configure_member(&home.join("node"), shard + 1, &settings)?;
         node.restart().await?;
@@ -278,16 +322,13 @@ async fn start_shards(dir: &Path, count: u32) -> Result<(Vec<(Node, Client)>, Ve
         stores.push(store);
     }
     for (node, _) in &shards {
-        wait_for("all shards to be found", ROLLUP_TIMEOUT, async || {
+        wait_for("all shards to be found", START_TIMEOUT, async || {
             let servers = node.get("/v1/stores").await?;
             let complete = servers.as_array().into_iter().flatten().filter(|it| it["state"] == "complete");
             ensure!(complete.count() == count as usize, "{servers}");
             Ok(())
         })
         .await?;
-    }
-    for (node, _) in &mut shards {
-        node.kill().await?;
     }
     Ok((shards, stores))
 }

@@ -5,8 +5,8 @@
  *
  * JSON replaces further `Subjects` of pages.ts, for a node without a generated fleet.
  *
- * Prints the names of the pages. Then reads lines of `PAGE SECONDS`, and answers each with a line that is
- * empty or has the first error.
+ * Prints the names of the pages. Then reads lines of `PAGE SECONDS [JSON]`, whose JSON has no spaces and
+ * applies only to that load. It answers each with a line that is empty or has the first error.
  */
 
 import { createInterface } from "node:readline";
@@ -50,14 +50,12 @@ globalThis.fetch = (path, options) => {
 };
 
 const { module } = await runnerImport("./tests/pages.ts", { plugins: [withoutState] });
-const pages = await module.pages({
-  ...module.fleetSubjects(service, traceId, logText),
-  ...JSON.parse(others),
-});
-console.log(Object.keys(pages).join(" "));
+const subjects = { ...module.fleetSubjects(service, traceId, logText), ...JSON.parse(others) };
+console.log(Object.keys(await module.pages(subjects)).join(" "));
 
 for await (const line of createInterface({ input: process.stdin })) {
-  const [name, seconds] = line.split(" ");
+  const [name, seconds, changed = "{}"] = line.split(" ");
+  const pages = await module.pages({ ...subjects, ...JSON.parse(changed) });
   requests = [];
   const own = await pages[name]({ last: Number(seconds) }).then(
     () => undefined,

@@ -1,16 +1,17 @@
-//! Builds the generator's statements, and sends them to the store.
+//! Builds the fixture's statements, and sends them to the store.
 
 use std::{fmt::Display, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-/// The `log_comment` of the generator's statements, which tells them from the node's.
+/// The `log_comment` of the fixture's statements, which tells them from the node's.
 pub(super) const COMMENT: &str = "fleet";
 /// Concurrent inserts, each of which takes up to 2 GB.
 const INSERTS_MAX: usize = 4;
 
 /// A client of the fleet's store, as the user that writes.
+#[derive(Clone)]
 pub struct Client {
     http: reqwest::Client,
     url: String,
@@ -20,6 +21,16 @@ pub struct Client {
 /// An `INSERT ... SELECT`, as the expression for each column that is not 0 or empty.
 #[derive(Default)]
 pub(super) struct Insert(Vec<(String, String)>);
+
+/// The disk that the tables of these shards take.
+pub(super) async fn store_bytes(shards: &[Client]) -> Result<u64> {
+    let mut total = 0;
+    for client in shards {
+        let [bytes] = client.numbers("SELECT sum(bytes_on_disk) FROM system.parts WHERE active").await?;
+        total += bytes;
+    }
+    Ok(total)
+}
 
 impl Client {
     /// `settings` is the section of `node.toml` that the store has printed.
@@ -52,12 +63,6 @@ impl Client {
         let execute = |sql: String| async move { self.execute(&sql).await.map(drop) };
         stream::iter(statements).map(Ok).try_for_each_concurrent(cores.min(INSERTS_MAX), execute).await
     }
-
-    /// The store's Unix time, in seconds.
-    pub async fn now(&self) -> Result<u32> {
-        let [now] = self.numbers("SELECT toUnixTimestamp(now())").await?;
-        Ok(now.try_into()?)
-    }
 }
 
 impl Insert {
@@ -68,14 +73,6 @@ impl Insert {
 
     pub(super) fn set_all<'a>(self, columns: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         columns.into_iter().fold(self, |insert, (column, value)| insert.set(column, value))
-    }
-
-    /// Gives a column that is set another value in the rows that meet a condition.
-    pub(super) fn replace_if(mut self, condition: &str, column: &str, value: impl Display) -> Self {
-        for (_, usual) in self.0.iter_mut().filter(|(name, _)| name == column) {
-            *usual = format!("if({condition}, {value}, {usual})");
-        }
-        self
     }
 
     /// The statement. `aliases` become its `WITH` clause, and `source` follows `FROM`.

@@ -1,9 +1,15 @@
-//! The rows that each page reads on a small generated fleet, which unlike its CPU time do not depend on the
-//! machine.
+//! The counts of a small generated fleet, and the rows that each of its pages reads, which unlike their CPU
+//! time do not depend on the machine.
+
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::fleet::{Fleet, Size, pages::Loader};
-use metaflow_schema::enums::SpanRole;
+use metaflow_cluster_tests::fleet::{
+    Fleet, Size,
+    costs::Work,
+    pages::{Load, Loader},
+};
+use metaflow_schema::enums::{ObservationPoint, SpanRole};
 use metaflow_testkit::rounds;
 
 /// The longest is first, because it reads every tier. Only `./dev test all` has the others for every page.
@@ -64,15 +70,23 @@ const ROWS_MAX: [(&str, u64); 46] = [
 #[tokio::test]
 async fn pages_read_a_bounded_number_of_rows() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let fleet = Fleet::start(dir.path(), Size::TINY, |_| ()).await?;
-    check_fixture(&fleet).await?;
-    check_latest_rows(&fleet).await?;
-    fleet.while_ingesting(Box::pin(check_pages(&fleet))).await
+    let started = Instant::now();
+    let progress = |step: &str| eprintln!("{} s: {step}", started.elapsed().as_secs());
+    let mut fleet = Box::pin(Fleet::start(dir.path(), Size::TINY, progress)).await?;
+    fleet.add_history(progress).await?;
+    let checks = async {
+        fleet.check_ledger().await?;
+        check_fixture(&fleet).await?;
+        check_latest_rows(&fleet).await?;
+        progress("loading the pages");
+        check_pages(&fleet).await
+    };
+    fleet.while_ingesting(Box::pin(checks)).await
 }
 
-/// The bounds mean little unless the node counts the generated rows as it would count real ones.
+/// The bounds and the ledger mean little unless the rows have the tags and the variety of real ones.
 async fn check_fixture(fleet: &Fleet) -> Result<()> {
-    let (from, to) = (fleet.first_second, fleet.first_second + 600);
+    let (from, to) = (fleet.first_second(), fleet.first_second() + 600);
     let range = format!("time >= {from} AND time < {to}");
     for (table, amounts) in [
         ("application_map", "sum(request), sum(rrt_sum), toUInt32(sum(request_checksum))"),
@@ -84,28 +98,24 @@ async fn check_fixture(fleet: &Fleet) -> Result<()> {
         };
         assert_eq!(sums("1s").await?, sums("1m").await?, "{table}");
     }
-    let distinct = format!(
-        "SELECT uniqExactIf(flow_id, req_tcp_seq, duplicate = 0), countIf(span_role = {}) \
-         FROM flow_log.l7_flow_log WHERE toUnixTimestamp(time) < {to}",
-        SpanRole::Consumer as u8
+    let variety = format!(
+        "SELECT uniqExactIf(host_id_1, host_id_1 != 0), uniqExact(auto_service_id_1), uniqExact(pod_id_1), \
+         uniqExact(l7_protocol), countIf(pod_id_1 = 0) FROM flow_log.l7_flow_log \
+         WHERE toUnixTimestamp(time) < {to} AND observation_point < {}",
+        ObservationPoint::ClientApp as u8
     );
-    let [requests, consumed] = fleet.client.numbers(&distinct).await?;
-    let sent = u64::from(Size::TINY.links()) * 300;
-    assert!((sent * 95 / 100..=sent).contains(&requests), "{requests} of {sent} requests were observed");
-    assert!(consumed > 0, "some spans must count");
-    let edges = " AND auto_service_id_0 >= 0";
-    for (table, filter) in
-        [("application", ""), ("application_map", edges), ("requests", ""), ("requests", edges)]
-    {
-        let sql = format!("SELECT Sum(request) FROM {table} WHERE {range}{filter}");
-        assert_eq!(fleet.node.number("", &sql).await? as u64, requests + consumed, "{sql}");
-    }
+    // One pod has been replaced.
+    let expected = [Size::TINY.hosts, Size::TINY.services, Size::TINY.pods() + 1, 5, 0].map(u64::from);
+    assert_eq!(fleet.client.numbers(&variety).await?, expected, "{variety}");
+    let consumed =
+        format!("SELECT count() FROM flow_log.l7_flow_log WHERE span_role = {}", SpanRole::Consumer as u8);
+    assert_ne!(fleet.client.numbers(&consumed).await?, [0], "some spans must count");
     Ok(())
 }
 
 /// Only large tables are searched from the end of the range, and never for a computed order.
 async fn check_latest_rows(fleet: &Fleet) -> Result<()> {
-    let range = format!("time >= {} AND time < {}", fleet.first_second, fleet.first_second + 600);
+    let range = format!("time >= {} AND time < {}", fleet.first_second(), fleet.first_second() + 600);
     // The last seconds fill the first list, minutes the second, and nothing the third.
     for (filter, limit, expected) in [
         ("", "20", 20..=20),
@@ -144,7 +154,8 @@ async fn check_pages(fleet: &Fleet) -> Result<()> {
             _ => rounds(1, 3),
         };
         for seconds in &RANGES[..ranges as usize] {
-            let (cost, error) = loader.load(&page, *seconds).await?;
+            let Load { interval, error } = loader.load(&page, *seconds).await?;
+            let cost = interval.cost(fleet, Work::Pages).await?;
             let result = format!("{page}, {seconds} s: {} rows of at most {}", cost.rows_read, bound * 1_000);
             eprintln!("{result}");
             total += cost.rows_read;

@@ -4,13 +4,11 @@
 
 use std::ops::Range;
 
-use metaflow_schema::enums::Kind;
-
 use super::{
-    Size, names,
-    sql::Insert,
-    telemetry::{DAY, SAMPLE_INTERVAL, of_shard},
+    DAY, names,
+    telemetry::{SAMPLE_INTERVAL, of_shard},
 };
+use crate::fleet::{Size, sql::Insert};
 
 /// A metric's name, its further labels as SQL, and a gauge's value or a counter's increase per sample.
 type Series = (&'static str, &'static str, f64);
@@ -116,7 +114,7 @@ impl Group {
     fn series_rows(&self, size: Size, shard: u32, second: u32) -> String {
         let host = names::host_of(size, "p");
         let (insert, pod) = if self.of_pods {
-            (names::tags(Insert::default(), size, "", "p", "1", Kind::Ip), ", 'k8s_pod_name', toString(p)")
+            (names::tags(Insert::default(), size, "p"), ", 'k8s_pod_name', toString(p)")
         } else {
             (Insert::default().set("host_id", &host), "")
         };

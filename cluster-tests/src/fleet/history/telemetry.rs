@@ -5,16 +5,15 @@ use std::ops::Range;
 use metaflow_counting::sql::table_name;
 use metaflow_query::summaries;
 use metaflow_schema::{
-    enums::{Kind, LogLevel},
+    enums::LogLevel,
     tables::{SAMPLES, summaries::SUMMARIES},
 };
 
-use super::{RAW_SECONDS, Size, names, sql::Insert, usage};
+use super::{DAY, names, usage};
+use crate::fleet::{Size, sql::Insert};
 
-pub(super) const DAY: u32 = 86_400;
-/// With the rows of the last minutes, an hour of logs and a day of samples.
-const LOG_SECONDS: u32 = 3_600 - RAW_SECONDS;
-const SAMPLE_SECONDS: u32 = DAY - RAW_SECONDS;
+const LOG_SECONDS: u32 = 3_600;
+const SAMPLE_SECONDS: u32 = DAY;
 /// The agent's default.
 pub(super) const SAMPLE_INTERVAL: u32 = 30;
 
@@ -36,7 +35,7 @@ const BODY: &str = "multiIf(is_error, concat('java.lang.OutOfMemoryError: Java h
     'hit=true user=u', toString(q % 200000), ' bytes=', toString(q % 4001)))";
 
 /// The statements for the time before a Unix second.
-pub(super) fn history(size: Size, shard: u32, until: u32) -> Vec<String> {
+pub(in crate::fleet) fn history(size: Size, shard: u32, until: u32) -> Vec<String> {
     let first = until - SAMPLE_SECONDS;
     let mut statements = vec![logs(size, shard, &(until - LOG_SECONDS..until)), series(size, shard, first)];
     statements.extend(samples(size, shard, &(first..until)));
@@ -46,7 +45,7 @@ pub(super) fn history(size: Size, shard: u32, until: u32) -> Vec<String> {
 
 /// The statements that summarize the past days of that [`history`]. The node would otherwise do this daily
 /// work while its background cost is measured.
-pub(super) fn summaries(until: u32) -> Vec<String> {
+pub(in crate::fleet) fn summaries(until: u32) -> Vec<String> {
     let summarize = |hour: i64| {
         let hour_ms = hour * 3_600_000..(hour + 1) * 3_600_000;
         summaries::insert(&table_name(&SAMPLES), &table_name(&SUMMARIES), &hour_ms)
@@ -72,7 +71,7 @@ fn logs(size: Size, shard: u32, seconds: &Range<u32>) -> String {
     );
     let [error, warn, info] = [LogLevel::Error, LogLevel::Warn, LogLevel::Info].map(|level| level as u8);
     let source = format!("numbers({}, {})", u64::from(seconds.start) * rate, seconds.len() as u64 * rate);
-    names::tags(with_exception(Insert::default(), "is_thrown", "q"), size, "", "p", "1", Kind::Ip)
+    names::tags(exception(), size, "p")
         .set_all([("time", "at"), ("observed_time", "at"), ("stream_id", "intHash64(s)"), ("body", BODY)])
         .set_all([("batch_seq", "toUnixTimestamp(at)"), ("position", "number % 1000")])
         .set("agent_id", names::host_of(size, "p"))
@@ -81,13 +80,13 @@ fn logs(size: Size, shard: u32, seconds: &Range<u32>) -> String {
         .into_sql("telemetry.logs", &aliases, &of_shard(size, shard, &source))
 }
 
-/// Sets what intake derives from the exception in the rows that meet a condition. A service has three groups.
-pub(super) fn with_exception(insert: Insert, condition: &str, random: &str) -> Insert {
-    let value = |value: &str| format!("if({condition}, {value}, '')");
-    insert
-        .set("exception_group", value(&format!("lower(hex(sipHash64({random} % 3)))")))
+/// What intake derives from a line's stack trace. A service has three groups of exceptions.
+fn exception() -> Insert {
+    let value = |value: &str| format!("if(is_thrown, {value}, '')");
+    Insert::default()
+        .set("exception_group", value("lower(hex(sipHash64(q % 3)))"))
         .set("exception_type", value("'shop.StockException'"))
-        .set("exception_message", value(&format!("concat('no item ', toString({random} % 1000))")))
+        .set("exception_message", value("concat('no item ', toString(q % 1000))"))
 }
 
 /// The rows of all series for the day of a Unix second.
@@ -99,7 +98,7 @@ fn series(size: Size, shard: u32, second: u32) -> String {
     );
     let aliases =
         format!("1 + intDiv(number, {SERIES_PER_POD}) AS p, number % {SERIES_PER_POD} AS k, {SERIES}");
-    names::tags(Insert::default(), size, "", "p", "1", Kind::Ip)
+    names::tags(Insert::default(), size, "p")
         .set_all([("metric_key", "name_key"), ("series_id", "id"), ("metric", "name"), ("labels", &labels)])
         .set("metric_type", "if(k = 2, 'gauge', 'counter')")
         .set("time", format!("toDateTime({second})"))
