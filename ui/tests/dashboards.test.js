@@ -145,6 +145,7 @@ test("a copy of a bundled dashboard is saved, and one of its panels is added to 
   await open("/queues");
   await button("Edit a copy").click();
   await fromMenu("Failures", "Remove");
+  await page.getByRole("dialog").getByRole("button", { name: "Remove" }).click();
   await button("Save").click();
   await page.waitForURL(/dashboards\/queues-copy/);
   await page.getByRole("img", { name: "Operations. kafka/mail: latest 0.5/s" }).waitFor();

@@ -251,14 +251,27 @@ fn inspect(model: &Model) -> Result<Vec<String>, Error> {
         report.add(format!("variables of the type {type}"), name);
     }
     let annotations = model.annotations.iter().flat_map(|it| it.list.iter().flatten());
-    for annotation in annotations.filter(|it| !is_set(&it["builtIn"])) {
-        report.add("annotations".to_owned(), annotation["name"].as_str().unwrap_or_default());
+    for annotation in annotations.filter(|it| !is_set(&it["builtIn"]) && !can_run(it)) {
+        let name = annotation["name"].as_str().unwrap_or_default();
+        report.add("annotations without PromQL, LogQL or SQL text".to_owned(), name);
     }
     if model.links.as_ref().is_some_and(|links| !links.is_empty()) {
         report.findings.entry("the dashboard's links".to_owned()).or_default();
     }
     panels.into_iter().for_each(|panel| report.panel(panel));
     Ok(report.lines())
+}
+
+/// Whether an annotation has a query for one of the node's data sources.
+fn can_run(annotation: &Value) -> bool {
+    let (source, target) = (annotation["datasource"]["type"].as_str(), &annotation["target"]);
+    match source {
+        None | Some("prometheus" | "loki" | "datasource") => {
+            is_set(&target["expr"]) || is_set(&annotation["expr"])
+        }
+        Some("metaflow-datasource") => is_set(&target["sql"]),
+        Some(_) => false,
+    }
 }
 
 /// Whether an option differs from being absent.
@@ -293,7 +306,7 @@ impl Report {
         if drawn != kind {
             self.add(format!("most options of the panel type {kind}, which is drawn as {drawn}"), title);
         }
-        for name in ["repeat", "timeFrom", "timeShift", "links", "alert"] {
+        for name in ["timeFrom", "timeShift", "links", "alert"] {
             if is_set(field(name)) {
                 self.add(format!("the panel option {name}"), title);
             }
@@ -314,9 +327,10 @@ impl Report {
         for target in panel.targets.iter().flatten().filter(|_| !matches!(kind, "row" | "text")) {
             self.target(target, field("datasource"), title);
         }
+        let is_sql = panel.targets.iter().flatten().all(|target| target.sql.is_some());
         for Transformation { id, disabled } in panel.transformations.iter().flatten() {
-            let applies =
-                SUPPORTED.transformations.contains(id) && (drawn == "table" || id == "renameByRegex");
+            let applies_to_series = id == "renameByRegex" || (is_sql && id == "filterFieldsByName");
+            let applies = SUPPORTED.transformations.contains(id) && (drawn == "table" || applies_to_series);
             if !disabled && !applies {
                 self.add(format!("the transformation {id}"), title);
             }

@@ -122,8 +122,14 @@ fn different_titles_get_different_uids_and_keep_them() {
 fn what_the_ui_ignores_is_listed() {
     let text = r#"{"dashboard": {
         "title": "My Shop!", "templating": {"list": [{"name": "f", "type": "adhoc"}]},
+        "annotations": {"list": [
+            {"builtIn": 1}, {"name": "Restarts", "expr": "changes(start_time[1m])"},
+            {"name": "Releases", "datasource": {"type": "grafana"}, "target": {"tags": ["release"]}}]},
         "panels": [
             {"type": "row", "panels": [{"type": "geomap", "title": "World"}]},
+            {"type": "state-timeline", "repeat": "f", "targets": [{"sql": "SELECT 1"}],
+             "transformations": [{"id": "filterFieldsByName"}],
+             "fieldConfig": {"defaults": {"custom": {"axisPlacement": "right"}}}},
             {"type": "timeseries", "title": "Load", "timeShift": "1d", "repeat": null,
              "targets": [{"expr": "up"}, {"datasource": {"type": "influxdb"}}],
              "transformations": [{"id": "reduce"}],
@@ -131,6 +137,7 @@ fn what_the_ui_ignores_is_listed() {
                 "unit": "s", "custom": {"lineWidth": 2, "scaleDistribution": {"type": "log"}}}}}]}}"#;
     let parsed = dashboard::parse(text).unwrap();
     let expected = [
+        "annotations without PromQL, LogQL or SQL text: \"Releases\"",
         "panels of the type geomap: \"World\"",
         "queries of the data source influxdb: \"Load\"",
         "the field option custom.scaleDistribution: \"Load\"",

@@ -8,7 +8,16 @@
   import { view } from "../shared/state/view.svelte";
   import { trusted } from "./data/interpolate";
   import { dashboardPath, UI_VARIABLE } from "./data/links";
-  import { append, newTarget, sectionsOf, withSections, type Model, type Panel } from "./data/model";
+  import {
+    append,
+    newTarget,
+    sectionsOf,
+    withSections,
+    type Model,
+    type Panel,
+    type Section,
+  } from "./data/model";
+  import { copyOf, draftLink, drafts, isChanged, isNew } from "./edit/drafts.svelte";
   import SafePanel from "./panels/SafePanel.svelte";
   import { list, load, newUid, save } from "./store";
 
@@ -19,14 +28,21 @@
       const language = Object.hasOwn(LANGUAGES, view.get("language"))
         ? (view.get("language") as Language)
         : "promql";
-      const target = { refId: "A", ...newTarget(language, view.get("query")) };
+      const legendFormat = view.get("legend") || undefined;
+      const target = { refId: "A", ...newTarget(language, view.get("query")), legendFormat };
+      const omitted = {
+        id: "filterFieldsByName",
+        options: { exclude: { names: view.get("omitted").split("\n") } },
+      };
       const fieldConfig = { defaults: { unit: view.get("unit") || undefined } };
       return {
         type: "timeseries",
         title: view.get("title"),
         datasource: target.datasource,
         targets: [target],
+        interval: view.get("step") || undefined,
         fieldConfig,
+        transformations: view.get("omitted") ? [omitted] : undefined,
       };
     }
   }
@@ -39,22 +55,35 @@
   let failure = $state("");
   let isSaving = $state(false);
 
+  /** It keeps its UID, so that adding again after a lost response makes no second dashboard. */
+  const ownUid = $derived(newUid(title));
+
+  const addTo = (sections: Section[]) =>
+    append(
+      sections.findLast(({ row }) => !row?.collapsed)!,
+      copyOf(panel),
+    );
+
   async function submit(event: SubmitEvent) {
     event.preventDefault();
+    const draft = drafts.get(uid);
+    if (draft && (isNew(uid) || isChanged(draft))) {
+      addTo(draft.sections);
+      return view.go(draftLink(uid), { replace: true });
+    }
     [failure, isSaving] = ["", true];
     try {
       const found = uid ? await load(uid) : undefined;
-      const model: Model = found?.model ?? { uid: newUid(title), title };
+      const model: Model = found?.model ?? { uid: ownUid, title };
       const sections = sectionsOf(model);
-      append(
-        sections.findLast(({ row }) => !row?.collapsed)!,
-        panel,
-      );
+      addTo(sections);
       const { id } = await save(withSections(model, sections), found?.stored ? [found.stored.version] : []);
+      // A draft without changes would hide the panel.
+      drafts.delete(id);
       view.go(view.link(dashboardPath(id)), { replace: true });
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      failure = `${error.message}. ${error.advice}`;
+      failure = `${error.message.replace(/\.$/, "")}. ${error.advice}`;
     } finally {
       isSaving = false;
     }
@@ -71,6 +100,9 @@
         Dashboard
         <select bind:value={uid}>
           <option value="">A new dashboard</option>
+          {#each [...drafts].filter(([key]) => isNew(key)) as [key, { model }] (key)}
+            <option value={key}>{model.title} (draft)</option>
+          {/each}
           {#each all as { uid, title } (uid)}<option value={uid}>{title}</option>{/each}
         </select>
       </label>

@@ -1,31 +1,47 @@
 <!-- One dashboard, bundled or stored: its panels, its versions, and the way to the editor. -->
 <script lang="ts">
+  import { untrack } from "svelte";
+
   import { createResource } from "../shared/api/resource.svelte";
   import type { Schema } from "../shared/api/types";
   import FormDialog from "../shared/controls/FormDialog.svelte";
   import { download } from "../shared/csv";
-  import { dateTime } from "../shared/format";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { clock } from "../shared/state/clock.svelte";
-  import { preferences } from "../shared/state/preferences.svelte";
   import { view } from "../shared/state/view.svelte";
-  import { drafts, NEW, startDraft } from "./edit/drafts.svelte";
+  import { draftLink, drafts, newKey, startDraft } from "./edit/drafts.svelte";
+  import LazyEditor from "./edit/LazyEditor.svelte";
   import Frame from "./Frame.svelte";
   import Grid from "./Grid.svelte";
-  import { change, load, save, textOfModel, versionsOf, type Loaded } from "./store";
+  import { BUNDLED, change, describe, list, load, save, textOfModel, versionsOf, type Loaded } from "./store";
 
   let { uid }: { uid: string } = $props();
 
   const version = $derived(view.get("version"));
-  const found = createResource((signal) => load(uid, version, signal), { live: false });
+  let changes = $state(0);
+  const found = createResource((signal) => (void changes, load(uid, version, signal)), { live: false });
 
-  const describe = ({ saved_by, saved_at }: Schema["Revision"]) =>
-    `${saved_by} at ${dateTime(saved_at, preferences.zone)}`;
+  // The list is much smaller than most dashboards, and tells when others have saved this one.
+  const listed = createResource(async (signal) => (BUNDLED.includes(uid) ? undefined : list(signal)));
+  $effect(() => {
+    const latest = listed.data?.find((other) => other.uid === uid)?.current;
+    untrack(() => {
+      const shown = found.data?.stored?.current;
+      // An open question is about the versions that are shown.
+      if (!listed.data || !shown || document.querySelector("dialog[open]")) return;
+      if (`${versionsOf(latest ?? [])}` !== `${versionsOf(shown)}`) changes += 1;
+    });
+  });
 
-  function edit({ model, stored }: Loaded) {
-    if (stored) return startDraft(uid, model, [stored.version]);
-    startDraft(NEW, { ...model, uid: undefined, title: `${model.title} (copy)` }, []);
-    view.go(view.link(`/dashboards/${NEW}`));
+  async function edit(shown: Loaded) {
+    if (!shown.stored) {
+      startDraft(newKey(uid), { ...shown.model, uid: undefined, title: `${shown.model.title} (copy)` }, []);
+      return view.go(draftLink(newKey(uid)));
+    }
+    // If the latest version cannot be loaded, saving reports any conflict.
+    const { model, stored } = await load(uid).catch(() => shown);
+    startDraft(uid, model, [stored!.version]);
+    view.set({ version: undefined });
   }
 </script>
 
@@ -40,8 +56,8 @@
   </ul>
 {/snippet}
 
-{#if drafts.has(uid)}
-  {#await import("./edit/Editor.svelte") then { default: Editor }}<Editor {uid} />{/await}
+{#if drafts.has(uid) && !version}
+  <LazyEditor key={uid} />
 {:else}
   {#if found.data === undefined && found.failure}<h1 tabindex="-1">Dashboard</h1>{/if}
   <ResourceView of={found}>
@@ -52,12 +68,16 @@
       )}
       <Frame {model}>
         {#snippet controls()}
-          {#if isSettled}<button class="roomy" onclick={() => edit(loaded)}>
+          {#if isSettled && !drafts.has(uid)}<button class="roomy" onclick={() => edit(loaded)}>
               {stored ? "Edit" : "Edit a copy"}
             </button>{/if}
         {/snippet}
         {#snippet notices()}
-          {#if stored && !isSettled}
+          {#if drafts.has(uid)}
+            <p class="notice" role="status">
+              This is the saved version {stored?.version}. <a href={draftLink(uid)}>Return to your draft</a>.
+            </p>
+          {:else if stored && !isSettled}
             <div class="notice" role="status">
               {#if stored.current.length > 1}
                 These versions were saved at the same time, through different nodes:
@@ -79,8 +99,8 @@
             </div>
           {/if}
         {/snippet}
-        {#snippet children(bindings, beat)}
-          <Grid {model} {bindings} {beat} />
+        {#snippet children(bindings, beat, annotated)}
+          <Grid {model} {bindings} {beat} {annotated} />
           {#if !model.panels?.length}<p class="quiet">This dashboard has no panels.</p>{/if}
         {/snippet}
       </Frame>
@@ -107,7 +127,7 @@
           >
             Download JSON
           </button>
-          {#if stored}
+          {#if stored && !drafts.has(uid)}
             <FormDialog
               name="Delete"
               title="Delete “{model.title}” with its history"

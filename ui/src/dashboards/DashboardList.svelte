@@ -3,6 +3,7 @@
   import { ApiError } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import FormDialog from "../shared/controls/FormDialog.svelte";
+  import { ask } from "../shared/controls/question";
   import SearchBox from "../shared/controls/SearchBox.svelte";
   import Table from "../shared/controls/Table.svelte";
   import { dateTime } from "../shared/format";
@@ -14,22 +15,26 @@
   import { preferences } from "../shared/state/preferences.svelte";
   import { view } from "../shared/state/view.svelte";
   import { dashboardPath } from "./data/links";
-  import { NEW } from "./edit/drafts.svelte";
-  import { BUNDLED, change, list, load, versionsOf } from "./store";
+  import { draftLink, drafts, isChanged, NEW } from "./edit/drafts.svelte";
+  import { BUNDLED, change, describe, list, load, versionsOf } from "./store";
 
   const stored = createResource(list);
   const bundled = createResource(
     () => Promise.all(BUNDLED.map(async (uid) => ({ ...(await load(uid)).model, uid }))),
     { live: false },
   );
+  const unsaved = $derived([...drafts].filter(([, draft]) => isChanged(draft)));
   const isFound = ({ title }: { title: string }) =>
     title.toLowerCase().includes(view.get("find").toLowerCase());
 
   async function importFile(form: FormData) {
     const json = (await (form.get("file") as File).text()) || `${form.get("json")}`;
-    const { others } = await change({ save: { json, dry_run: true } });
-    if (others.length && !form.has("replace")) {
-      throw new ApiError(`A dashboard with this UID exists; ${others[0]!.saved_by} saved it.`, "");
+    if (!json.trim()) throw new ApiError("Choose a JSON file, or paste its text.", "");
+    const { id: uid, others } = await change({ save: { json, dry_run: true } });
+    const title = stored.data?.find((other) => other.uid === uid)?.title ?? uid;
+    const question = `Replace “${title}”, which has the same UID and was saved by ${others.map(describe).join(" and ")}?`;
+    if (others.length && !(await ask(question, "Replace"))) {
+      throw new ApiError("Not imported. To keep both dashboards, give this one another uid.", "");
     }
     const { id, ignored } = await change({ save: { json, replaces: versionsOf(others) } });
     clock.refresh();
@@ -46,15 +51,19 @@
     <FormDialog name="Import" title="Import a Grafana dashboard" isPlain={false} submit={importFile}>
       <label>JSON file <input type="file" name="file" accept=".json,application/json" /></label>
       <label>Or its text <textarea class="code" name="json" rows="8" spellcheck="false"></textarea></label>
-      <label class="choice">
-        <input type="checkbox" name="replace" /> Replace a dashboard with the same UID
-      </label>
     </FormDialog>
     <a class="button" href={view.link(`/dashboards/${NEW}`)}>New dashboard</a>
   {/snippet}
 </Heading>
 
 <div class="stack">
+  {#if unsaved.length}
+    <Panel title="Unsaved drafts" about="only in this tab">
+      <ul>
+        {#each unsaved as [key, { model }] (key)}<li><a href={draftLink(key)}>{model.title}</a></li>{/each}
+      </ul>
+    </Panel>
+  {/if}
   <Panel>
     <ResourceView of={stored}>
       {#snippet children(all)}

@@ -3,11 +3,12 @@
   import { view } from "../shared/state/view.svelte";
   import Dashboard from "./Dashboard.svelte";
   import DashboardList from "./DashboardList.svelte";
-  import { NEW } from "./edit/drafts.svelte";
+  import { NEW, newKey } from "./edit/drafts.svelte";
+  import LazyEditor from "./edit/LazyEditor.svelte";
 </script>
 
 {#if view.subject === NEW}
-  {#await import("./edit/Editor.svelte") then { default: Editor }}<Editor uid={NEW} />{/await}
+  <LazyEditor key={newKey(view.get("copy"))} />
 {:else if view.subject}
   {#key view.subject}<Dashboard uid={view.subject} />{/key}
 {:else}

@@ -3,23 +3,33 @@
   import { SvelteMap } from "svelte/reactivity";
 
   import { view } from "../shared/state/view.svelte";
-  import { inText, type Bindings } from "./data/interpolate";
-  import { COLUMNS, packed, positionOf, sectionsOf, typeOf, type Model, type Panel } from "./data/model";
+  import type { Annotated } from "./data/annotations";
+  import { inTitle, type Bindings } from "./data/interpolate";
+  import { COLUMNS, packed, positionOf, typeOf, type Model, type Panel } from "./data/model";
+  import { repeated } from "./data/repeats";
   import SafePanel from "./panels/SafePanel.svelte";
 
-  let { model, bindings, beat }: { model: Model; bindings: Bindings; beat: number } = $props();
+  interface Props {
+    model: Model;
+    bindings: Bindings;
+    beat: number;
+    annotated: Annotated[];
+  }
+  let { model, bindings: all, beat, annotated }: Props = $props();
 
   /** The indexes of the rows that are not as the dashboard has them. */
   const toggled = $derived(view.get("rows").split(".").filter(Boolean).map(Number));
 
   /** A table's title, header and note take about three of the grid's rows, and each of its own rows one. */
   const TABLE_FRAME = 3;
-  const tableRows = new SvelteMap<Panel, number>();
+  const tableRows = new SvelteMap<string, number>();
+  const keyOf = (section: number, panel: Panel) => `${section}.${panel.gridPos?.y}`;
 
   /** A table that has the whole width is no taller than its rows. */
-  function heightOf(panel: Panel): number {
+  function heightOf(section: number, panel: Panel): number {
     const { w, h } = positionOf(panel);
-    return w === COLUMNS ? Math.min(h, (tableRows.get(panel) ?? h) + TABLE_FRAME) : h;
+    const isWhole = w === COLUMNS && typeOf(panel) === "table";
+    return isWhole ? Math.min(h, (tableRows.get(keyOf(section, panel)) ?? h) + TABLE_FRAME) : h;
   }
 
   function toggle(index: number) {
@@ -28,30 +38,36 @@
   }
 </script>
 
-{#each sectionsOf(model) as { row, panels }, index (index)}
+{#each repeated(model, all) as { row, bindings, panels }, index (index)}
   {const isOpen = $derived(Boolean(row?.collapsed) === toggled.includes(index))}
   {#if row}
     <h2>
       <button class="plain" aria-expanded={isOpen} onclick={() => toggle(index)}>
         <span class="quiet" aria-hidden="true">{isOpen ? "▾" : "▸"}</span>
-        {inText(`${row.title || "Row"}`, bindings)}
+        {inTitle(`${row.title || "Row"}`, bindings)}
         {#if !isOpen}<small class="quiet">
-            {panels.length}
-            {panels.length === 1 ? "panel" : "panels"}
+            {panels.size}
+            {panels.size === 1 ? "panel" : "panels"}
           </small>{/if}
       </button>
     </h2>
   {/if}
-  {#if isOpen && panels.length}
+  {#if isOpen && panels.size}
     <div class="grid">
-      {#each packed(panels, heightOf) as { panel, x, y, w, h }, at (at)}
+      {#each packed([...panels.keys()], (panel) => heightOf(index, panel)) as { panel, x, y, w, h }, at (at)}
         <div
           class={{ half: w <= 6 && ["stat", "gauge"].includes(typeOf(panel) ?? "") }}
           style:--columns="{x + 1} / span {w}"
           style:--row={y + 1}
           style:--height={h}
         >
-          <SafePanel {panel} {bindings} {beat} onrows={(count) => tableRows.set(panel, count)} />
+          <SafePanel
+            {panel}
+            bindings={panels.get(panel) ?? bindings}
+            {beat}
+            {annotated}
+            onrows={(count) => tableRows.set(keyOf(index, panel), count)}
+          />
         </div>
       {/each}
     </div>

@@ -20,6 +20,7 @@
   const label = $derived(`${variable.label || variable.name}`);
   const binding = $derived(bindings.get(variable.name));
   const chosen = $derived(binding?.all === undefined ? (binding?.values ?? []) : [ALL]);
+  const texts = $derived(chosen[0] === ALL ? ["All"] : (binding?.texts ?? chosen));
   let isOpen = $state(false);
   let search = $state("");
   let picker = $state<HTMLElement>();
@@ -58,7 +59,7 @@
   <details bind:this={picker} bind:open={isOpen}>
     <summary class="button">
       <span class="quiet">{label}</span>
-      <span class="value">{chosen[0] === ALL ? "All" : chosen.join(", ") || "(none)"}</span>
+      <span class="value">{binding?.failure ? "(failed)" : texts.join(", ") || "(none)"}</span>
     </summary>
     {#if isOpen}
       <div role="group" aria-label={label}>
@@ -69,7 +70,7 @@
               all.filter(({ text }) => text.toLowerCase().includes(search.toLowerCase())),
             )}
             {#each found.slice(0, LISTED_MAX) as { text, value }, at (at)}
-              <button aria-pressed={chosen.includes(value)} onclick={() => pick(value)}>{text}</button>
+              <button aria-pressed={texts.includes(text)} onclick={() => pick(value)}>{text}</button>
             {:else}
               <p class="quiet">No values</p>
             {/each}

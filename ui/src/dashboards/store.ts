@@ -2,6 +2,8 @@
 
 import { get, post } from "../shared/api/client";
 import type { Schema } from "../shared/api/types";
+import { dateTime } from "../shared/format";
+import { preferences } from "../shared/state/preferences.svelte";
 import { BUNDLED_PREFIX } from "./data/links";
 import type { Model } from "./data/model";
 
@@ -31,6 +33,9 @@ export async function load(uid: string, version = "", signal?: AbortSignal): Pro
 export const list = (signal?: AbortSignal) => get<Schema["DashboardSummary"][]>("/v1/dashboards", signal);
 
 export const versionsOf = (revisions: Schema["Revision"][]) => revisions.map(({ version }) => version);
+
+export const describe = ({ saved_by, saved_at }: Schema["Revision"]) =>
+  `${saved_by} at ${dateTime(saved_at, preferences.zone)}`;
 
 export const change = (body: Schema["DashboardChange"]) =>
   post<Schema["DocumentChanged"]>("/v1/dashboards", body);

@@ -27,8 +27,13 @@ export function configOf(
   bindings: Bindings,
 ): FieldConfig & { displayName: string } {
   const { defaults, overrides } = panel.fieldConfig ?? {};
-  const unit = defaults?.unit || panel.yaxes?.[0]?.format || panel.format || field.unit;
+  const isRight = panel.seriesOverrides?.some(
+    ({ alias = "", yaxis }) =>
+      yaxis === 2 && (alias.startsWith("/") ? regexOf(alias).test(field.name) : alias === field.name),
+  );
+  const unit = defaults?.unit || panel.yaxes?.[isRight ? 1 : 0]?.format || panel.format || field.unit;
   let config: FieldConfig = { ...defaults, unit };
+  if (isRight) config.custom = { ...config.custom, axisPlacement: "right" };
   for (const { matcher, properties } of overrides ?? []) {
     if (!MATCHERS.get(matcher.id)?.(matcher.options, field)) continue;
     for (const { id, value } of properties ?? []) {
@@ -67,7 +72,9 @@ const LITERAL = /^(#[\da-f]{3,8}|rgba?\([\d\s.,]+\))$/i;
 
 /** A color for lines and bars that is visible in both themes. Anything but a color is dropped. */
 export function lineColor(color = ""): string | undefined {
-  if (LITERAL.test(color)) return `oklch(from ${color} clamp(0.52, l, 0.74) min(c, 0.15) h / 1)`;
+  // The lightness is scaled rather than clamped, so that shades of one hue stay apart.
+  const shade = (least: number) => `oklch(from ${color} calc(${least} + 0.65 * l) min(c, 0.15) h / 1)`;
+  if (LITERAL.test(color)) return `light-dark(${shade(0.15)}, ${shade(0.3)})`;
   return Object.entries(NAMED).find(([name]) => `${color}`.endsWith(name))?.[1];
 }
 
@@ -132,8 +139,11 @@ function mapped({ type, options = {} }: Mapping, value: Value): Mapped {
   return { ...result, text: result?.text && `${value}`.replace(regexOf(`${pattern}`), result.text) };
 }
 
+export const mappingOf = (value: Value, { mappings }: FieldConfig) =>
+  mappings?.map((mapping) => mapped(mapping, value)).find(Boolean);
+
 export function display(value: Value, config: FieldConfig, bounds: Bounds): { text: string; color?: string } {
-  const mapping = config.mappings?.map((it) => mapped(it, value)).find(Boolean);
+  const mapping = mappingOf(value, config);
   const plain =
     typeof value === "string" ? value : (value === null && config.noValue) || formatOf(config)(value);
   const step =

@@ -7,6 +7,10 @@ import { quoted } from "../../shared/filter/filter";
 /** What a variable stands for. */
 export interface Binding {
   values: string[];
+  /** What the user sees of each value, if that differs. */
+  texts?: string[];
+  /** Why it has no values. The queries that use it fail. */
+  failure?: Pick<ApiError, "message" | "advice" | "status">;
   /** Set if "All" is selected. Unless it is empty, queries get it as it is. */
   all?: string;
   /** Whether it may have several values, which makes it a regular expression in PromQL and LogQL. */
@@ -32,6 +36,7 @@ function regex(values: string[]): string {
 const FORMATS = new Map<string, (values: string[], name: string) => string>(
   Object.entries({
     regex,
+    text: (values: string[]) => values.join(" + "),
     pipe: (values: string[]) => values.join("|"),
     json: (values: string[]) => JSON.stringify(values.length === 1 ? values[0] : values),
     doublequote: (values: string[]) => values.map((value) => JSON.stringify(value)).join(","),
@@ -50,19 +55,24 @@ const formatted = (values: string[], name: string, format = "") =>
 type Replacer = (binding: Binding, name: string, format: string | undefined, offset: number) => string;
 
 /** Unknown names stay, such as `$1` in label_replace. */
-function replace(text: string, bindings: Bindings, replacer: Replacer): string {
+function replace(text: string, bindings: Bindings, replacer: Replacer, usualFormat?: string): string {
   return text.replace(REFERENCE, (all, ...groups: [string?, string?, string?, string?, string?, number?]) => {
-    const name = (groups[0] ?? groups[1] ?? groups[3])!;
+    const [name, format] = [(groups[0] ?? groups[1] ?? groups[3])!, groups[2] ?? groups[4] ?? usualFormat];
     const binding = bindings.get(name);
-    return binding ? replacer(binding, name, groups[2] ?? groups[4], groups[5]!) : all;
+    if (!binding) return all;
+    const values = (format === "text" && binding.texts) || binding.values;
+    return replacer({ ...binding, values }, name, format, groups[5]!);
   });
 }
 
-/** For titles and other text. */
-export const inText = (text: string, bindings: Bindings) =>
-  replace(text, bindings, ({ values, all }, name, format) =>
-    all !== undefined ? "All" : format ? formatted(values, name, format) : values.join(" + "),
-  );
+const asText: Replacer = ({ values, all, failure }, name, format = "text") =>
+  failure ? `$${name}` : all !== undefined ? "All" : formatted(values, name, format);
+
+/** For legends, regular expressions and other text. */
+export const inText = (text: string, bindings: Bindings) => replace(text, bindings, asText);
+
+/** A title has the values as their picker shows them. */
+export const inTitle = (text: string, bindings: Bindings) => replace(text, bindings, asText, "text");
 
 /** Values are encoded, unless the URL starts with one or it has a format. */
 export const inUrl = (text: string, bindings: Bindings) =>
@@ -75,13 +85,15 @@ export const inUrl = (text: string, bindings: Bindings) =>
   });
 
 export function inQuery(query: string, language: Language, bindings: Bindings): string {
-  const parts = query.split(language === "sql" ? SQL_OPAQUE : PROMQL_STRING).map((part, at) => {
+  const parts = query.split(language === "sql" ? SQL_OPAQUE : PROMQL_STRING).map((part, at, split) => {
+    const isEquality = /=\s*$/.test(split[at - 1] ?? "");
     const quote = at % 2 ? part[0]! : "";
     // An identifier or a comment.
     if (language === "sql" && quote && quote !== "'") return part;
-    return replace(part, bindings, ({ values, all, isList, isTrusted }, name, format) => {
+    return replace(part, bindings, ({ values, all, isList, isTrusted, failure }, name, format) => {
+      if (failure) throw new ApiError(failure.message, failure.advice, failure.status);
       if (all) return all;
-      const isRegex = !format && language !== "sql" && isList;
+      const isRegex = !format && language !== "sql" && isList && !(isEquality && values.length === 1);
       const text = formatted(values, name, isRegex ? "regex" : format);
       if (quote === '"' || quote === "'") return text.replace(new RegExp(`[\\\\${quote}]`, "g"), "\\$&");
       if (quote && !text.includes(quote)) return text;

@@ -59,6 +59,7 @@ export interface FieldConfig {
     hidden?: boolean;
     thresholdsStyle?: { mode?: string };
     axisLabel?: string;
+    axisPlacement?: string;
     cellOptions?: { type?: string };
   };
 }
@@ -109,12 +110,22 @@ export interface Panel {
     content?: string;
     mode?: string;
     yAxis?: { unit?: string };
+    mergeValues?: boolean;
+    showValue?: string;
   };
+  /** The variable for each of whose values the panel or row is drawn. */
+  repeat?: string | null;
+  /** "v" puts the copies below each other. */
+  repeatDirection?: string;
+  maxPerRow?: number;
+  /** Set in the copies that older exports contain. */
+  repeatPanelId?: number;
   /** Of rows. A collapsed one contains its panels; an open one precedes them. */
   collapsed?: boolean;
   panels?: Panel[];
   /** Of the panel types before Grafana 7. */
   yaxes?: { format?: string }[];
+  seriesOverrides?: { alias?: string; yaxis?: number }[];
   format?: string;
   valueName?: string;
   stack?: boolean;
@@ -134,7 +145,33 @@ export interface Variable {
   multi?: boolean;
   includeAll?: boolean;
   allValue?: string | null;
-  current?: { value?: string | string[] };
+  current?: { text?: string | string[]; value?: string | string[] };
+  /** Whether an interval has the option "auto", which divides the range into `auto_count` steps. */
+  auto?: boolean;
+  auto_count?: number;
+  auto_min?: string;
+}
+
+/** A query for events. Older exports have its text in `expr`, and newer ones in `target`. */
+export interface Annotation {
+  name?: string;
+  builtIn?: number;
+  enable?: boolean;
+  /** Hides its switch. */
+  hide?: boolean;
+  iconColor?: string;
+  datasource?: DataSource;
+  expr?: string;
+  target?: Target;
+  step?: string;
+  titleFormat?: string;
+  textFormat?: string;
+  /** Separated by commas. */
+  tagKeys?: string;
+  /** Whether a value is the event's time, in Unix milliseconds. Older exports have "on". */
+  useValueForTime?: boolean | string;
+  /** The panels that show it, or that do not. */
+  filter?: { exclude?: boolean; ids?: number[] };
 }
 
 export interface Model {
@@ -144,6 +181,7 @@ export interface Model {
   refresh?: string | boolean;
   panels?: Panel[];
   templating?: { list?: Variable[] };
+  annotations?: { list?: Annotation[] };
 }
 
 /** A row and its panels. The first section has no row. */
@@ -163,6 +201,7 @@ export const PANEL_TYPES = {
   bargauge: "Bar gauge",
   table: "Table",
   heatmap: "Heat map",
+  "state-timeline": "State timeline",
   logs: "Logs",
   text: "Text",
 };
@@ -174,6 +213,7 @@ export const SUBSTITUTES = new Map<string, PanelType>([
   ["table-old", "table"],
   ["piechart", "bargauge"],
   ["barchart", "bargauge"],
+  ["status-history", "state-timeline"],
 ]);
 
 /** How a panel is drawn; undefined if it is not. */
@@ -219,7 +259,7 @@ export function positionOf({ gridPos }: Panel): Position {
   return { x, y, w, h: within(gridPos?.h, 8, 1, HEIGHT_MAX) };
 }
 
-const inReadingOrder = (panels: Panel[]) =>
+export const inReadingOrder = (panels: Panel[]) =>
   panels.toSorted((a, b) => positionOf(a).y - positionOf(b).y || positionOf(a).x - positionOf(b).x);
 
 /** Moves each panel up as far as it fits, as Grafana does, so that none overlap. */

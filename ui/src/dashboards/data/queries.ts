@@ -4,14 +4,17 @@ import { get, open, post } from "../../shared/api/client";
 import { partial } from "../../shared/api/partial.svelte";
 import { PREFIX, type Labels } from "../../shared/api/prometheus";
 import { notesOf, type Value } from "../../shared/api/rows";
+import { isMetricQuery, TRACE_POINTS, traceMetrics } from "../../shared/api/tempo";
 import type { ResponseOf } from "../../shared/api/types";
 import type { Range, Values } from "../../shared/charts/lines";
 import { expandMacros, type ChartQuery, type Language } from "../../shared/charts/query";
 import { unitOfColumn } from "../../shared/charts/units";
 import { bucketSeconds } from "../../shared/state/buckets";
 import { parseDuration, startUnit } from "../../shared/state/url";
+import { withOwnCounts } from "./buckets";
 import { inQuery, inText, trusted, type Bindings } from "./interpolate";
 import { languageOf, refIdOf, textOf, typeOf, type Panel, type Target } from "./model";
+import { isDrawn } from "./transform";
 
 export interface Context {
   range: Range;
@@ -78,6 +81,8 @@ interface Request extends ChartQuery {
   target: Target;
   refId: string;
   step: number;
+  /** Whether a column of SQL becomes a series. By default, all metrics do. */
+  isDrawn?: (column: string) => boolean;
 }
 
 /** Grafana's variables for the time range. */
@@ -115,11 +120,12 @@ const targetsOf = (panel: Panel) =>
 /** A panel's queries with their variables replaced. SQL keeps its macros. */
 export function requestsOf(panel: Panel, context: Context): Request[] {
   const least = (text?: string) => parseDuration(inText(`${text ?? ""}`, context.bindings).replace(">", ""));
-  const points = Math.min(Number(panel.maxDataPoints) || POINTS, POINTS_MAX);
   const requests = targetsOf(panel).map((it) => {
-    const usual = it.language === "sql" ? 1 : SCRAPE_SECONDS;
+    const usual = ["sql", "traceql"].includes(it.language) ? 1 : SCRAPE_SECONDS;
     return { ...it, scrape: least(it.target.interval) ?? least(panel.interval) ?? usual };
   });
+  const usualPoints = requests.some(({ language }) => language === "traceql") ? TRACE_POINTS : POINTS;
+  const points = Math.min(Number(panel.maxDataPoints) || usualPoints, POINTS_MAX);
   // One step for all, so that the series can be stacked.
   const step = Math.max(bucketSeconds(context.range, points), ...requests.map(({ scrape }) => scrape));
   return requests.map(({ scrape, ...request }) => {
@@ -136,9 +142,14 @@ export const standalone = (panel: Panel, bindings: Bindings) =>
   }));
 
 export async function runPanel(panel: Panel, context: Context, signal?: AbortSignal): Promise<PanelData> {
-  const run = { promql: runSeries, logql: runSeries, sql: runSql, traceql: runSearch };
-  const requests = requestsOf(panel, context);
-  const all = await Promise.all(requests.map((request) => run[request.language](request, context, signal)));
+  const runners = { promql: runSeries, logql: runSeries, sql: runSql, traceql: runTraces };
+  const run = async (request: Request) => {
+    const own = { ...request, isDrawn: (column: string) => isDrawn(panel, column) };
+    const data = await runners[request.language](own, context, signal);
+    const isHistogram = request.target.format === "heatmap" || typeOf(panel) === "heatmap";
+    return isHistogram ? { ...data, series: withOwnCounts(data.series) } : data;
+  };
+  const all = await Promise.all(requestsOf(panel, context).map(run));
   return {
     series: all.flatMap(({ series }) => series),
     tables: all.flatMap(({ tables }) => tables),
@@ -204,13 +215,11 @@ async function runSeries(request: Request, context: Context, signal?: AbortSigna
   if (found.some(({ value, values }) => !value && !values)) {
     notes.push("native histograms are not drawn; use histogram_quantile or histogram_count");
   }
-  const legend = target.legendFormat === "__auto" ? "" : inText(target.legendFormat ?? "", context.bindings);
   const series = found.map(({ metric: labels = {}, value, values }): TimeSeries => {
     const byTime = new Map(values);
     const texts = value ? [value[1]] : grid.map((time) => byTime.get(time));
-    const name = legend.replace(/\{\{\s*(.+?)\s*\}\}/g, (_, label: string) => own(labels, label));
     return {
-      ...field(request, name.trim() || selectorOf(labels) || (legend ? UNNAMED : query), "number"),
+      ...field(request, nameOf(request, labels, context), "number"),
       labels,
       times: value ? [grid.at(-1)!] : grid,
       values: texts.map((text) => (Number.isFinite(Number(text)) ? Number(text) : null)),
@@ -220,6 +229,17 @@ async function runSeries(request: Request, context: Context, signal?: AbortSigna
 }
 
 const own = (labels: Labels, name: string) => (Object.hasOwn(labels, name) ? labels[name]! : "");
+
+/** Replaces each `{{label}}`. */
+export const withLabels = (format: string, labels: Labels) =>
+  format.replace(/\{\{\s*(.+?)\s*\}\}/g, (_, label: string) => own(labels, label));
+
+function nameOf({ target: { legendFormat, format }, text }: Request, labels: Labels, { bindings }: Context) {
+  const usual = format === "heatmap" ? "{{le}}" : "";
+  const legend = legendFormat === "__auto" ? "" : inText(legendFormat ?? "", bindings);
+  return withLabels(legend || usual, labels).trim() || selectorOf(labels) || (legend ? UNNAMED : text);
+}
+
 const field = ({ refId }: Request, name: string, kind: Field["kind"]): Field => ({ name, refId, kind });
 
 /** Grafana's table format: the time, the labels and the value. */
@@ -278,7 +298,7 @@ export async function runSql(request: Request, context: Context, signal?: AbortS
     return typeof value === "string" ? value : JSON.stringify(value);
   };
   const table = { columns, rows: values.map((row) => row.map(cell)) };
-  const series = seriesOfTable(table, context.range.to);
+  const series = seriesOfTable(table, context.range.to, request);
   if (new Set(series.map(({ labels }) => JSON.stringify(labels))).size === seriesLimit) {
     notes.push(`only the top ${seriesLimit} are shown`);
   }
@@ -286,9 +306,10 @@ export async function runSql(request: Request, context: Context, signal?: AbortS
 }
 
 /** A series for each metric and combination of tags. Without a time column, each has one value. */
-function seriesOfTable({ columns, rows }: Table, end: number): TimeSeries[] {
+function seriesOfTable({ columns, rows }: Table, end: number, request: Request): TimeSeries[] {
   const of = (kind: Field["kind"]) => [...columns.keys()].filter((at) => columns[at]!.kind === kind);
-  const [[time], tags, metrics] = [of("time"), of("string"), of("number")];
+  const [[time], tags] = [of("time"), of("string")];
+  const metrics = of("number").filter((at) => request.isDrawn?.(columns[at]!.name) ?? true);
   const timeOf = (row: Value[]) => (time === undefined ? end : Number(row[time]));
   const groups = Map.groupBy(rows, (row) => JSON.stringify(tags.map((at) => row[at])));
   return [...groups.values()].flatMap((unsorted) => {
@@ -324,6 +345,20 @@ interface Search {
     string
   >[];
   metrics: { completedJobs: number; totalJobs: number };
+}
+
+async function runTraces(request: Request, context: Context, signal?: AbortSignal): Promise<PanelData> {
+  const { text, step } = request;
+  if (!isMetricQuery(text)) return runSearch(request, context, signal);
+  const { series: found, notes } = await traceMetrics(text, context.range, step, signal);
+  const known = found.flatMap(({ points }) => [...points.keys()]).sort((a, b) => a - b);
+  const count = known.length && Math.round((known.at(-1)! - known[0]!) / step) + 1;
+  const times = Array.from({ length: count }, (_, at) => known[0]! + at * step);
+  const series = found.map(({ labels, points }): TimeSeries => {
+    const values = times.map((time) => (Number.isFinite(points.get(time)) ? points.get(time)! : null));
+    return { ...field(request, nameOf(request, labels, context), "number"), labels, times, values };
+  });
+  return { ...NOTHING, series, tables: [tableOfSeries(request, series)], notes };
 }
 
 async function runSearch(request: Request, { range }: Context, signal?: AbortSignal): Promise<PanelData> {

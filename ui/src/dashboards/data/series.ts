@@ -1,9 +1,10 @@
 /** Turns a panel's series into the data of a chart or a heat map. */
 
-import type { Lines, Series } from "../../shared/charts/lines";
-import { configOf, lineColor } from "./fields";
+import type { Axis, Lines, Series } from "../../shared/charts/lines";
+import { configOf, formatOf, lineColor } from "./fields";
 import type { Bindings } from "./interpolate";
-import type { Panel } from "./model";
+import type { FieldConfig, Panel } from "./model";
+import { inBucketOrder } from "./buckets";
 import type { PanelData, TimeSeries } from "./queries";
 import { withNames } from "./transform";
 
@@ -16,20 +17,37 @@ function aligned(series: TimeSeries[]) {
   return { times, valuesOf };
 }
 
+/** As in Grafana, each unit and range has its own axis: the first on the left, and others on the right. */
+function axisAmong(axes: Map<string, Axis>, config: FieldConfig): Axis {
+  const { unit, min, max, custom: { axisPlacement: placement = "auto" } = {} } = config;
+  const key = JSON.stringify([unit || "short", min, max, placement === "left" ? "auto" : placement]);
+  const isLeftTaken = [...axes.values()].some(({ side }) => side === "left");
+  const side =
+    (["left", "right", "hidden"] as const).find((it) => it === placement) ?? (isLeftTaken ? "right" : "left");
+  if (!axes.has(key))
+    axes.set(key, { format: formatOf(config), side, min: min ?? undefined, max: max ?? undefined });
+  return axes.get(key)!;
+}
+
 export function linesOf(panel: Panel, data: PanelData, bindings: Bindings): Lines {
   const { times, valuesOf } = aligned(data.series);
+  const axes = new Map<string, Axis>();
   const series = withNames(panel, data.series).flatMap((one): Series[] => {
-    const { displayName: name, unit, color, custom } = configOf(panel, one, bindings);
+    const config = configOf(panel, one, bindings);
+    const { displayName: name, color, custom } = config;
     if (custom?.hideFrom?.viz || one.values.every((value) => value === null)) return [];
     const { mode, group } = custom?.stacking ?? {};
     const isUnstacked = mode === "none" || group !== panel.fieldConfig?.defaults?.custom?.stacking?.group;
+    const [axis, isNegative] = [axisAmong(axes, config), custom?.transform === "negative-Y"];
+    // The minimum is that of the values before they are mirrored.
+    if (isNegative) axis.min = undefined;
     return [
       {
         name,
         values: valuesOf(one),
-        unit,
+        axis,
         color: color?.mode === "fixed" ? lineColor(color.fixedColor) : undefined,
-        isNegative: custom?.transform === "negative-Y",
+        isNegative,
         isDashed: ["dash", "dot"].includes(custom?.lineStyle?.fill ?? ""),
         isUnstacked,
         // Half as strong as in Grafana, like the UI's other charts.
@@ -40,19 +58,12 @@ export function linesOf(panel: Panel, data: PanelData, bindings: Bindings): Line
   return { times, series };
 }
 
-/** A series for each bucket, the lowest first. Prometheus' buckets include all those below them. */
+/** A series for each bucket, the lowest first. */
 export function bucketsOf({ series }: PanelData): Lines {
   const { times, valuesOf } = aligned(series);
-  const bound = ({ labels, name }: TimeSeries) => Number((labels.le ?? name).replace("Inf", "Infinity"));
-  const sorted = series.toSorted((a, b) => bound(a) - bound(b) || 0);
-  const totals = sorted.map(valuesOf);
-  const isCumulative = series.every(({ labels }) => labels.le !== undefined);
-  const own = (index: number) =>
-    totals[index]!.map(
-      (value, at) => value && Math.max(value - (isCumulative ? (totals[index - 1]?.[at] ?? 0) : 0), 0),
-    );
-  return {
-    times,
-    series: sorted.map(({ labels, name }, index) => ({ name: labels.le ?? name, values: own(index) })),
-  };
+  const buckets = inBucketOrder(series).map((one) => ({
+    name: one.labels.le ?? one.name,
+    values: valuesOf(one),
+  }));
+  return { times, series: buckets };
 }

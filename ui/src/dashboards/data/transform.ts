@@ -82,15 +82,18 @@ function organize(
   return { columns: columns.map((it) => ({ ...it, name: lookUp(renameByName, it.name) || it.name })), rows };
 }
 
-function filterFields(table: Table, { include, exclude }: Options): Table {
-  const has = (list: Options["include"], { name }: Field) =>
+function passes(name: string, { include, exclude }: Options): boolean {
+  const has = (list: Options["include"]) =>
     list?.names?.includes(name) || (list?.pattern ? regexOf(list.pattern).test(name) : false);
   const isLimited = include?.names?.length || include?.pattern;
-  return pick(
-    table,
-    table.columns.filter((it) => (!isLimited || has(include, it)) && !has(exclude, it)),
-  );
+  return (!isLimited || has(include)) && !has(exclude);
 }
+
+const filterFields = (table: Table, options: Options) =>
+  pick(
+    table,
+    table.columns.filter(({ name }) => passes(name, options)),
+  );
 
 function sortBy({ columns, rows }: Table, { sort: [{ field, desc } = {}] = [] }: Options): Table {
   const at = columns.findIndex(({ name }) => name === field);
@@ -135,6 +138,10 @@ export function tableOf(panel: Panel, results: Table[]): Table {
     tables = TRANSFORMATIONS.get(id)?.(tables, options) ?? tables;
   return merge(tables)[0] ?? { columns: [], rows: [] };
 }
+
+/** Whether a metric of SQL becomes a series. */
+export const isDrawn = (panel: Panel, column: string) =>
+  stepsOf(panel).every(({ id, options = {} }) => id !== "filterFieldsByName" || passes(column, options));
 
 /** Only renaming applies to series. */
 export const withNames = <T extends Field>(panel: Panel, series: T[]) =>

@@ -1,7 +1,9 @@
 /** The options of a dashboard's variables, and which are selected. */
 
-import { ApiError } from "../../shared/api/client";
+import type { ApiError } from "../../shared/api/client";
 import type { Labels } from "../../shared/api/prometheus";
+import { bucketSeconds } from "../../shared/state/buckets";
+import { formatDuration, parseDuration } from "../../shared/state/url";
 import { inQuery, inText, REFERENCE, type Binding, type Bindings } from "./interpolate";
 import { languageOf, regexOf, type Variable } from "./model";
 import { callApi, runSql, selectorOf, withRange, type Context, type Result } from "./queries";
@@ -12,6 +14,8 @@ export interface Option {
 }
 
 export const ALL = "$__all";
+/** Older exports append "_interval_" and the variable's name. */
+const AUTO = "$__auto";
 export const VARIABLE_TYPES = ["query", "custom", "textbox", "constant", "interval", "datasource"];
 
 const collator = new Intl.Collator("en", { numeric: true });
@@ -31,9 +35,26 @@ function listed(variable: Variable): Option[] {
   const query = queryOf(variable);
   if (["constant", "textbox"].includes(variable.type)) return [{ text: query, value: query }];
   if (!["custom", "interval"].includes(variable.type)) return [];
-  return (query.match(/(?:\\,|[^,])+/g) ?? []).map((item) => {
+  const options = (query.match(/(?:\\,|[^,])+/g) ?? []).map((item) => {
     const [text = "", value = text] = item.replaceAll("\\,", ",").split(" : ");
     return { text: text.trim(), value: value.trim() };
+  });
+  return variable.type === "interval" && variable.auto
+    ? [{ text: "auto", value: AUTO }, ...options]
+    : options;
+}
+
+function autoInterval({ auto_count: count, auto_min: least = "10s" }: Variable, { range }: Context): Binding {
+  const seconds = Math.max(bucketSeconds(range, Number(count) || 30), parseDuration(`${least}`) ?? 1);
+  return { values: [formatDuration(seconds)], texts: ["auto"], isTrusted: true };
+}
+
+/** Grafana's text for each series of `query_result`, on which dashboards' regular expressions rely. */
+function resultTexts({ resultType, result }: Result): string[] {
+  if (resultType !== "vector") return [`${(result as unknown[])[1]}`];
+  return result.map(({ metric: { __name__: name = "", ...labels } = {}, value = [0, ""] }) => {
+    const pairs = Object.entries(labels).map(([label, text]) => `${label}="${text}"`);
+    return `${name}{${pairs.join(",")}} ${value[1]} ${Number(value[0]) * 1_000}`;
   });
 }
 
@@ -73,10 +94,7 @@ async function queried(variable: Variable, context: Context, signal?: AbortSigna
     );
   }
   if (!name) return (await call<Labels[]>("series", matching(text))).map(selectorOf);
-  const { result } = await call<Result>("query", { query: inside, time: range.end });
-  return result.map(
-    ({ metric = {}, value = [0, ""] }) => `${selectorOf(metric)} ${value[1]} ${Number(value[0]) * 1_000}`,
-  );
+  return resultTexts(await call<Result>("query", { query: inside, time: range.end }));
 }
 
 /** `context` has the variables that precede this one. */
@@ -87,10 +105,7 @@ export async function optionsOf(
 ): Promise<Option[]> {
   if (variable.type !== "query") return listed(variable);
   const pattern = variable.regex ? regexOf(inText(variable.regex, context.bindings)) : /.+/s;
-  const found = await queried(variable, context, signal).catch((error: unknown) => {
-    if (!(error instanceof ApiError)) throw error;
-    throw new ApiError(`Variable $${variable.name}: ${error.message}`, error.advice, error.status);
-  });
+  const found = await queried(variable, context, signal);
   const options = found.flatMap((whole) => {
     const match = pattern.exec(whole);
     const value = match && (match.groups?.value ?? match.groups?.text ?? match[1] ?? whole);
@@ -102,51 +117,79 @@ export async function optionsOf(
   return variable.sort ? unique.sort((a, b) => sign * collator.compare(a.text, b.text)) : unique;
 }
 
+/** The values that a dashboard has as its default. */
+export const defaultsOf = ({ current }: Variable) => [current?.value ?? []].flat().map(String);
+
+export function setDefaults(variable: Variable, values: string[]) {
+  const value = variable.multi ? values : values[0];
+  variable.current = values.length ? { text: value, value } : undefined;
+}
+
+/** What the URL selects for a variable. */
+export interface Choice {
+  values: string[];
+  /** Whether panels are repeated for its values, so that "All" must list them. */
+  isRepeated?: boolean;
+}
+
 async function bind(
   variable: Variable,
-  chosen: string[],
+  { values: chosen, isRepeated }: Choice,
   context: Context,
   signal?: AbortSignal,
 ): Promise<Binding> {
-  const { type, multi, includeAll, allValue, current } = variable;
+  const { type, multi, includeAll, allValue } = variable;
   const isList = Boolean(multi || includeAll);
-  const saved = [current?.value ?? []].flat().map(String);
+  const saved = defaultsOf(variable);
   const own = listed(variable).map(({ value }) => value);
   if (type === "constant") return { values: own, isTrusted: true };
   if (type === "datasource" || !VARIABLE_TYPES.includes(type)) return { values: saved };
   const wanted = chosen.length ? chosen : saved;
+  if (own[0] === AUTO && (wanted[0] ?? AUTO).startsWith(AUTO)) return autoInterval(variable, context);
   const isAll = includeAll && (!wanted.length || wanted.includes(ALL));
   // The options are loaded only if they are needed, or when the user opens the list.
-  if (isAll && allValue) return { values: [], all: allValue, isList };
-  if (!isAll && (chosen.length || (type === "textbox" && saved.length))) {
+  if (isAll && allValue && !isRepeated) return { values: [], all: allValue, isList };
+  const isGiven = !isAll && (chosen.length || (type === "textbox" && saved.length));
+  const isListNeeded = !isGiven || variable.regex?.includes("?<text>");
+  const options = isListNeeded ? await optionsOf(variable, context, signal) : listed(variable);
+  const texts = new Map(options.map(({ text, value }) => [value, text]));
+  const binding = (values: string[], isTrusted: boolean): Binding => {
+    return { values, texts: values.map((value) => texts.get(value) ?? value), isList, isTrusted };
+  };
+  if (isGiven) {
     const values = multi ? wanted : wanted.slice(0, 1);
-    return {
+    return binding(
       values,
-      isList,
-      isTrusted: values.every((value) => own.includes(value) || saved.includes(value)),
-    };
+      values.every((value) => own.includes(value) || saved.includes(value)),
+    );
   }
-  const options = (await optionsOf(variable, context, signal)).map(({ value }) => value);
-  const valid = saved.filter((value) => options.includes(value));
-  const isTrusted = type !== "query";
+  const [all, valid] = [[...texts.keys()], saved.filter((value) => texts.has(value))];
   if (isAll || (includeAll && !valid.length))
-    return { values: options, all: allValue ?? "", isList, isTrusted };
-  return { values: valid.length ? valid : [options[0] ?? ""], isList, isTrusted };
+    return { ...binding(all, type !== "query"), all: allValue ?? "" };
+  if (!valid.length && all[0] === AUTO) return autoInterval(variable, context);
+  return binding(valid.length ? valid : [all[0] ?? ""], type !== "query");
 }
 
-/** Binds the variables in order, except those that `context` has already. */
+/** Binds the variables in order, except those that `context` has already. A failure is part of a binding. */
 export async function bindAll(
   variables: Variable[],
-  chosen: Map<string, string[]>,
+  choices: Map<string, Choice>,
   context: Context,
   signal?: AbortSignal,
 ): Promise<Bindings> {
   const bindings = new Map(context.bindings);
   for (const variable of variables.filter(({ name }) => !context.bindings.has(name))) {
-    bindings.set(
-      variable.name,
-      await bind(variable, chosen.get(variable.name) ?? [], { ...context, bindings }, signal),
-    );
+    const failed = (error: Error): Binding => {
+      signal?.throwIfAborted();
+      // Other errors are those of its regular expression.
+      const { advice = "", status = 400 } = error as Partial<ApiError>;
+      return {
+        values: [],
+        failure: { message: `Variable $${variable.name}: ${error.message}`, advice, status },
+      };
+    };
+    const choice = choices.get(variable.name) ?? { values: [] };
+    bindings.set(variable.name, await bind(variable, choice, { ...context, bindings }, signal).catch(failed));
   }
   return bindings;
 }

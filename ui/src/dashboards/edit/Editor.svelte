@@ -4,39 +4,53 @@
 
   import { ApiError } from "../../shared/api/client";
   import Dialog from "../../shared/controls/Dialog.svelte";
+  import { ask } from "../../shared/controls/question";
   import { clock } from "../../shared/state/clock.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { append, withSections, type Panel, type Section, type Variable } from "../data/model";
+  import { dashboardPath, SEPARATOR } from "../data/links";
+  import { append, newTarget, typeOf, withSections, type Panel, type Section } from "../data/model";
+  import { scopesOf } from "../data/repeats";
+  import { defaultsOf, setDefaults } from "../data/variables";
   import Frame from "../Frame.svelte";
   import SafePanel from "../panels/SafePanel.svelte";
-  import { change, newUid, save, textOfModel, versionsOf } from "../store";
-  import { drafts, NEW, startDraft } from "./drafts.svelte";
+  import { change, newUid, save, textOfModel } from "../store";
+  import { copyOf, drafts, isChanged, isNew, startDraft } from "./drafts.svelte";
   import EditableGrid from "./EditableGrid.svelte";
   import PanelForm from "./PanelForm.svelte";
+  import SaveFailure from "./SaveFailure.svelte";
   import VariablesForm from "./VariablesForm.svelte";
 
-  let { uid }: { uid: string } = $props();
+  let props: { key: string } = $props();
 
+  const key = untrack(() => props.key);
   const draft = $state(
     untrack(() => {
-      if (!drafts.has(uid)) startDraft(uid, { title: "New dashboard" }, []);
-      return drafts.get(uid)!;
+      if (!drafts.has(key)) startDraft(key, { title: "New dashboard" }, []);
+      return drafts.get(key)!;
     }),
   );
 
-  /** A copy of the panel that is being edited, and the indexes of its old and its new row. */
-  let edited = $state<{ panel: Panel; original?: Panel; from: number; to: number }>();
-  let settings = $state<{ title: string; description: string; variables: Variable[] }>();
   /** Counts the changes after which gridstack must start over. */
   let layouts = $state(0);
   let failure = $state.raw<ApiError>();
   let isSaving = $state(false);
+  /** The content of the form when it was opened. Unknown after a reload. */
+  let opened = "";
+  /** A copy keeps its UID, so that saving again after a lost response makes no second one. */
+  let copyUid = "";
 
-  const copyOf = <T,>(value: T) => JSON.parse(JSON.stringify(value)) as T;
+  const formContent = () => JSON.stringify([draft.edited, draft.settings]);
+  const mayCancel = async () =>
+    formContent() === opened || ask("Discard what you entered in this form?", "Discard");
 
-  function remove({ panels }: Section, panel: Panel) {
-    panels.splice(panels.indexOf(panel), 1);
+  function remove({ panels }: Section, at: number) {
+    panels.splice(at, 1);
     layouts += 1;
+  }
+
+  async function removePanel(section: Section, panel: Panel) {
+    if (await ask(`Remove the panel “${panel.title ?? ""}”?`, "Remove"))
+      remove(section, section.panels.indexOf(panel));
   }
 
   function add(section: Section, panel: Panel) {
@@ -44,81 +58,123 @@
     layouts += 1;
   }
 
+  const withQuery = (panel: Panel): Panel =>
+    panel.targets?.length || typeOf(panel) === "text"
+      ? panel
+      : { ...panel, targets: [{ ...newTarget("promql", ""), refId: "A" }] };
+
+  function openPanel(panel: Panel, row: number, at?: number) {
+    draft.edited = { panel: withQuery(copyOf(panel)), from: row, to: row, at };
+    opened = formContent();
+  }
+
   function applyPanel() {
-    const { panel, original, from, to } = edited!;
-    if (original) remove(draft.sections[from]!, original);
-    if (original && from === to) draft.sections[to]!.panels.push(panel);
+    const { panel, from, to, at } = draft.edited!;
+    if (at !== undefined) remove(draft.sections[from]!, at);
+    if (at !== undefined && from === to) draft.sections[to]!.panels.splice(at, 0, panel);
     else add(draft.sections[to]!, panel);
   }
 
+  function openSettings() {
+    const { title, description = "", templating } = draft.model;
+    draft.settings = { title, description, variables: copyOf(templating?.list ?? []) };
+    opened = formContent();
+  }
+
   function applySettings() {
-    const { title, description, variables } = settings!;
+    const { title, description, variables } = draft.settings!;
     draft.model = { ...draft.model, title, description, templating: { list: variables } };
   }
 
-  /** Its panels move to the row above. */
-  function removeRow(index: number) {
+  /** The variables whose selected values are not their defaults. */
+  const reselected = $derived(
+    (draft.model.templating?.list ?? []).flatMap((variable) => {
+      const text = view.get(`var-${variable.name}`);
+      return text && text !== defaultsOf(variable).join(SEPARATOR)
+        ? { variable, values: text.split(SEPARATOR) }
+        : [];
+    }),
+  );
+
+  function keepSelection() {
+    for (const { variable, values } of reselected) setDefaults(variable, values);
+  }
+
+  async function removeRow(index: number) {
+    const question = `Remove the row “${draft.sections[index]!.row!.title ?? ""}”? Its panels move to the one above.`;
+    if (!(await ask(question, "Remove"))) return;
     for (const panel of draft.sections.splice(index, 1)[0]!.panels) append(draft.sections[index - 1]!, panel);
     layouts += 1;
   }
 
   function leave(path: string) {
-    drafts.delete(uid);
-    if (uid === NEW) view.go(view.link(path), { replace: true });
-    else clock.refresh();
+    drafts.delete(key);
+    if (path === dashboardPath(key)) clock.refresh();
+    else view.go(view.link(path), { replace: true });
   }
 
-  async function submit(isForced: boolean) {
+  async function discard() {
+    if (isChanged(draft) && !(await ask(`Discard your changes to “${draft.model.title}”?`, "Discard")))
+      return;
+    leave(isNew(key) ? "/dashboards" : dashboardPath(key));
+  }
+
+  async function submit(replaces: string[], changes = {}) {
+    if (isSaving) return;
     [failure, isSaving] = [undefined, true];
+    draft.model.uid ??= newUid(draft.model.title);
+    const model = withSections({ ...draft.model, ...changes }, draft.sections);
     try {
-      const model = withSections(
-        { ...draft.model, uid: uid === NEW ? newUid(draft.model.title) : uid },
-        draft.sections,
-      );
-      const check = isForced && (await change({ save: { json: textOfModel(model), dry_run: true } }));
-      leave(`/dashboards/${(await save(model, check ? versionsOf(check.others) : draft.replaces)).id}`);
+      leave(dashboardPath((await save(model, replaces)).id));
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      failure = error;
+      const check =
+        error.status === 409 &&
+        model.uid === draft.model.uid &&
+        change({ save: { json: textOfModel(model), dry_run: true } });
+      // If the other versions cannot be listed, the refusal is all that there is to show.
+      const found = check ? await check.catch(() => undefined) : undefined;
+      if (found) draft.conflict = found.others;
+      else failure = error;
     } finally {
       isSaving = false;
     }
   }
 
-  function openSettings() {
-    const { title, description = "", templating } = draft.model;
-    settings = { title, description, variables: copyOf(templating?.list ?? []) };
-  }
-
-  function openNewPanel() {
-    const last = draft.sections.length - 1;
-    edited = { panel: { type: "timeseries", title: "" }, from: last, to: last };
+  function saveCopy() {
+    const title = `${draft.model.title} (copy)`;
+    void submit([], { title, uid: (copyUid ||= newUid(title)) });
   }
 </script>
 
-<Frame model={draft.model}>
+<Frame
+  model={{
+    ...draft.model,
+    panels: draft.sections.flatMap(({ row, panels }) => (row ? [row, ...panels] : panels)),
+  }}
+>
   {#snippet controls()}
-    <button onclick={() => leave("/dashboards")}>Discard</button>
-    <button class="main" disabled={isSaving} onclick={() => submit(false)}>Save</button>
+    <button onclick={discard}>Discard</button>
+    <button class="main" disabled={isSaving} onclick={() => submit(draft.replaces)}>Save</button>
   {/snippet}
   {#snippet notices()}
-    {#if failure}
-      <p class="failure" role="alert">
-        Not saved: {failure.message}. {failure.advice}
-        {#if failure.status === 409}
-          <button class="plain" onclick={() => submit(true)}>Replace it with my version</button>
-        {/if}
-      </p>
-    {/if}
+    <SaveFailure {draft} {failure} replace={submit} {saveCopy} />
     <div class="tools">
-      <button onclick={openNewPanel}>Add panel</button>
+      <button onclick={() => openPanel({ type: "timeseries", title: "" }, draft.sections.length - 1)}>
+        Add panel
+      </button>
       <button onclick={() => draft.sections.push({ row: { type: "row", title: "Row" }, panels: [] })}>
         Add row
       </button>
       <button onclick={openSettings}>Title and variables</button>
+      {#if reselected.length}<button onclick={keepSelection}>
+          Make the selected values the defaults
+        </button>{/if}
     </div>
   {/snippet}
-  {#snippet children(bindings, beat)}
+  {#snippet children(all, beat, annotated)}
+    <!-- What is repeated is edited with its first value. -->
+    {const scopeOf = (row: Panel | undefined, panel: Panel) => scopesOf(panel, scopesOf(row, all)[0]!)[0]!}
     {#key layouts}
       {#each draft.sections as section, index (section)}
         {#if section.row}
@@ -130,26 +186,32 @@
         {/if}
         <EditableGrid panels={section.panels}>
           {#snippet children(panel)}
-            <SafePanel {panel} {bindings} {beat}>
-              <button
-                onclick={() => (edited = { panel: copyOf(panel), original: panel, from: index, to: index })}
-              >
-                Edit
-              </button>
+            <SafePanel {panel} bindings={scopeOf(section.row, panel)} {beat} {annotated}>
+              <button onclick={() => openPanel(panel, index, section.panels.indexOf(panel))}>Edit</button>
               <button onclick={() => add(section, { ...copyOf(panel), id: undefined })}>Duplicate</button>
-              <button onclick={() => remove(section, panel)}>Remove</button>
+              <button onclick={() => removePanel(section, panel)}>Remove</button>
             </SafePanel>
           {/snippet}
         </EditableGrid>
       {/each}
     {/key}
-    {#if edited}
-      <Dialog title="Panel" name="Apply" isWide submit={applyPanel} close={() => (edited = undefined)}>
-        <PanelForm bind:panel={edited.panel} {bindings} />
+    {#if draft.edited}
+      <Dialog
+        title="Panel"
+        name="Apply"
+        isWide
+        submit={applyPanel}
+        {mayCancel}
+        close={() => (draft.edited = undefined)}
+      >
+        <PanelForm
+          bind:panel={draft.edited.panel}
+          bindings={scopeOf(draft.sections[draft.edited.to]?.row, draft.edited.panel)}
+        />
         {#if draft.sections.length > 1}
           <label>
             Row
-            <select bind:value={edited.to}>
+            <select bind:value={draft.edited.to}>
               {#each draft.sections as { row }, index (index)}<option value={index}>
                   {row?.title ?? "(top)"}
                 </option>{/each}
@@ -161,17 +223,18 @@
   {/snippet}
 </Frame>
 
-{#if settings}
+{#if draft.settings}
   <Dialog
     title="Title and variables"
     name="Apply"
     isWide
     submit={applySettings}
-    close={() => (settings = undefined)}
+    {mayCancel}
+    close={() => (draft.settings = undefined)}
   >
-    <label>Title <input required bind:value={settings.title} /></label>
-    <label>Description <input bind:value={settings.description} /></label>
-    <VariablesForm bind:variables={settings.variables} />
+    <label>Title <input required bind:value={draft.settings.title} /></label>
+    <label>Description <input bind:value={draft.settings.description} /></label>
+    <VariablesForm bind:variables={draft.settings.variables} />
   </Dialog>
 {/if}
 
@@ -185,11 +248,5 @@
   }
   .tools {
     margin-bottom: 12px;
-  }
-  .failure {
-    margin-bottom: 12px;
-    padding: 10px 14px;
-    border-radius: var(--radius);
-    background: var(--bad-ground);
   }
 </style>

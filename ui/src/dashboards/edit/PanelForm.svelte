@@ -1,9 +1,8 @@
 <!-- The common options of a panel, with a preview. Its JSON has all others. -->
 <script lang="ts">
-  import { untrack } from "svelte";
-
   import { LANGUAGES, type Language } from "../../shared/charts/query";
   import { UNITS } from "../../shared/charts/units";
+  import { ask } from "../../shared/controls/question";
   import type { Bindings } from "../data/interpolate";
   import {
     languageOf,
@@ -46,6 +45,12 @@ WHERE $__timeFilter GROUP BY t, auto_service ORDER BY t`,
     panel.fieldConfig = { ...panel.fieldConfig, defaults: { ...defaults, ...changes, custom } };
   }
 
+  /** A heat map's unit is that of its buckets. */
+  function setUnit(unit: string | undefined) {
+    if (type === "heatmap") panel.options = { ...panel.options, yAxis: { ...panel.options?.yAxis, unit } };
+    else configure({ unit });
+  }
+
   function setThreshold(value: number | undefined) {
     const steps =
       value === undefined
@@ -69,6 +74,12 @@ WHERE $__timeFilter GROUP BY t, auto_service ORDER BY t`,
     panel.targets = [...targets, { ...newTarget("promql", ""), refId }];
   }
 
+  async function removeQuery(target: Target, at: number) {
+    const isEmpty = !textOf(target, languageIn(target)).trim();
+    if (isEmpty || (await ask(`Remove the query ${refIdOf(target, at)}?`, "Remove")))
+      panel.targets!.splice(at, 1);
+  }
+
   function setJson({ currentTarget }: Changed) {
     try {
       const parsed: unknown = JSON.parse(currentTarget.value);
@@ -80,8 +91,6 @@ WHERE $__timeFilter GROUP BY t, auto_service ORDER BY t`,
     }
     currentTarget.setCustomValidity(jsonError);
   }
-
-  untrack(() => panel.targets?.length || type === "text" || addQuery());
 </script>
 
 <div class="preview">
@@ -154,7 +163,7 @@ WHERE $__timeFilter GROUP BY t, auto_service ORDER BY t`,
           Only the latest value
         </label>
       {/if}
-      <button type="button" class="plain" onclick={() => panel.targets!.splice(at, 1)}>Remove query</button>
+      <button type="button" class="plain" onclick={() => removeQuery(target, at)}>Remove query</button>
     </div>
   {/each}
   <p><button type="button" class="plain" onclick={addQuery}>Add query</button></p>
@@ -164,8 +173,8 @@ WHERE $__timeFilter GROUP BY t, auto_service ORDER BY t`,
       <input
         list="units"
         placeholder="automatic"
-        value={defaults.unit ?? ""}
-        onchange={({ currentTarget }) => configure({ unit: currentTarget.value || undefined })}
+        value={(type === "heatmap" ? panel.options?.yAxis?.unit : defaults.unit) ?? ""}
+        onchange={({ currentTarget }) => setUnit(currentTarget.value || undefined)}
       />
       <datalist id="units">
         {#each UNITS.keys() as value (value)}<option {value}></option>{/each}

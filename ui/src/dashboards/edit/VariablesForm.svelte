@@ -1,8 +1,9 @@
 <!-- A dashboard's variables, in the order in which they may refer to each other. -->
 <script lang="ts">
+  import { ask } from "../../shared/controls/question";
   import type { Variable } from "../data/model";
   import { newTarget } from "../data/model";
-  import { queryOf, VARIABLE_TYPES } from "../data/variables";
+  import { defaultsOf, queryOf, setDefaults, VARIABLE_TYPES } from "../data/variables";
 
   let { variables = $bindable() }: { variables: Variable[] } = $props();
 
@@ -19,6 +20,15 @@
     }
     variable.query = query;
   }
+
+  function setDefault(variable: Variable, text: string) {
+    const values = variable.multi ? text.split(",") : [text];
+    setDefaults(variable, values.map((value) => value.trim()).filter(Boolean));
+  }
+
+  async function remove({ name }: Variable, at: number) {
+    if (!name || (await ask(`Remove the variable $${name}?`, "Remove"))) variables.splice(at, 1);
+  }
 </script>
 
 {#each variables as variable, at (at)}
@@ -34,9 +44,16 @@
       value={queryOf(variable)}
       onchange={({ currentTarget }) => setQuery(variable, currentTarget.value)}
     />
+    <input
+      aria-label="Default"
+      placeholder="default"
+      size="10"
+      value={defaultsOf(variable).join(", ")}
+      onchange={({ currentTarget }) => setDefault(variable, currentTarget.value)}
+    />
     <label class="choice"><input type="checkbox" bind:checked={variable.multi} /> Several</label>
     <label class="choice"><input type="checkbox" bind:checked={variable.includeAll} /> All</label>
-    <button type="button" class="plain" onclick={() => variables.splice(at, 1)}>Remove</button>
+    <button type="button" class="plain" onclick={() => remove(variable, at)}>Remove</button>
   </div>
 {/each}
 <p>

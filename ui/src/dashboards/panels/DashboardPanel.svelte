@@ -10,15 +10,18 @@
   import { clock } from "../../shared/state/clock.svelte";
   import { besideBanner } from "../../shared/state/freshness.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { boundsOf, formatOf, thresholdsOf } from "../data/fields";
-  import { inText, type Bindings } from "../data/interpolate";
+  import { eventsFor, type Annotated } from "../data/annotations";
+  import { boundsOf, thresholdsOf } from "../data/fields";
+  import { inText, inTitle, type Bindings } from "../data/interpolate";
   import { newTarget, positionOf, typeOf, type Panel } from "../data/model";
   import { requestsOf, runPanel, standalone, type PanelData } from "../data/queries";
   import { bucketsOf, linesOf } from "../data/series";
+  import { timelinesOf } from "../data/states";
   import { tableOf } from "../data/transform";
   import Figures from "./Figures.svelte";
   import HeatMap from "./HeatMap.svelte";
   import LogLines from "./LogLines.svelte";
+  import StateTimeline from "./StateTimeline.svelte";
   import TablePanel from "./TablePanel.svelte";
 
   interface Props {
@@ -26,20 +29,22 @@
     bindings: Bindings;
     /** Changes when the data should be refreshed. */
     beat?: number;
+    annotated?: Annotated[];
     /** Called with the length of its table. */
     onrows?: (count: number) => void;
     /** More entries of the menu. */
     children?: Snippet;
   }
-  let { panel, bindings, beat = 0, onrows, children }: Props = $props();
+  let { panel, bindings, beat = 0, annotated = [], onrows, children }: Props = $props();
 
   const type = $derived(typeOf(panel));
-  const title = $derived(inText(`${panel.title ?? ""}`, bindings));
+  const title = $derived(inTitle(`${panel.title ?? ""}`, bindings));
   const defaults = $derived(panel.fieldConfig?.defaults ?? {});
   /** Moving or renaming a panel does not run its queries again. */
   const queried = $derived.by(() => {
-    const { type, datasource, targets, interval, maxDataPoints } = panel;
-    return JSON.stringify({ type, datasource, targets: typeOf(panel) && targets, interval, maxDataPoints });
+    const { type, datasource, targets, interval, maxDataPoints, transformations } = panel;
+    const own = typeOf(panel) && targets;
+    return JSON.stringify({ type, datasource, targets: own, interval, maxDataPoints, transformations });
   });
 
   let isNear = $state(false);
@@ -72,23 +77,33 @@
     if (count !== undefined) untrack(() => onrows?.(count));
   });
   const lines = $derived(data && type === "timeseries" ? linesOf(panel, data, bindings) : undefined);
+  const range = $derived((void data, clock.range(view.time)));
+  const timelines = $derived(
+    data && type === "state-timeline" ? timelinesOf(panel, data, bindings, range) : undefined,
+  );
+  const events = $derived(eventsFor(panel, annotated));
   const isEmpty = $derived(
-    !(table?.rows ?? lines?.series ?? (type === "logs" ? data?.lines : data?.series))?.length,
+    !(table?.rows ?? lines?.series ?? timelines ?? (type === "logs" ? data?.lines : data?.series))?.length,
   );
   const notes = $derived([
     ...besideBanner(data?.notes ?? []),
     ...(earlier.failure ? [earlier.failure.message] : []),
   ]);
 
-  /** A variable's value may be refused, which the panel reports. */
-  const queries = $derived(current.failure?.status === 422 || !data ? [] : requestsOf(panel, contextOf()));
+  const queries = $derived.by(() => {
+    try {
+      return requestsOf(panel, contextOf());
+    } catch {
+      // A variable has failed or its value is refused, which running the panel reports.
+      return [];
+    }
+  });
 
   function chartOptions({ series }: PanelData) {
-    const { custom, min, max } = defaults;
+    const { custom } = defaults;
     const { calcs = [], showLegend = true, displayMode } = panel.options?.legend ?? {};
     const mode = custom?.stacking?.mode ?? (panel.stack ? "normal" : "");
     const reducers = calcs.filter((name) => REDUCERS.has(name));
-    const unit = lines?.series[0]?.unit;
     const hasThresholds = (custom?.thresholdsStyle?.mode ?? "off") !== "off";
     const thresholds = () =>
       thresholdsOf(
@@ -99,10 +114,7 @@
         ),
       );
     return {
-      unit,
-      format: formatOf({ ...defaults, unit }),
-      min: lines?.series.some(({ isNegative }) => isNegative) ? undefined : (min ?? undefined),
-      max: max ?? undefined,
+      events,
       bars: custom?.drawStyle === "bars",
       stacking: ["normal", "percent"].includes(mode) ? (mode as Stacking) : undefined,
       thresholds: hasThresholds ? thresholds().filter(({ value }) => Number.isFinite(value)) : [],
@@ -116,9 +128,13 @@
     ...panel,
     id: undefined,
     datasource: undefined,
+    repeat: undefined,
     title,
+    interval: panel.interval && inText(`${panel.interval}`, bindings),
     targets: standalone(panel, bindings).map(({ target, language, text }) => ({
       ...target,
+      interval: target.interval && inText(`${target.interval}`, bindings),
+      legendFormat: target.legendFormat && inText(target.legendFormat, bindings),
       ...newTarget(language, text),
     })),
   });
@@ -173,6 +189,8 @@
       <Chart label={title} height="fill" {...lines} {...chartOptions(data)} />
     {:else if table}
       <TablePanel {panel} {title} {table} {bindings} />
+    {:else if timelines}
+      <StateTimeline {timelines} {range} {events} hasTexts={panel.options?.showValue !== "never"} />
     {:else if type === "logs"}
       <LogLines lines={data.lines} />
     {:else if type === "heatmap"}
@@ -207,12 +225,16 @@
     flex: 1;
     font-size: 13px;
   }
+  .small {
+    --inset: 6px;
+  }
   .small .head {
     position: relative;
-    padding: 6px 4px 2px 14px;
+    padding: 6px 2px 2px var(--inset);
   }
   .small h2 {
-    font-size: 12.5px;
+    font-size: 11.5px;
+    letter-spacing: -0.02em;
   }
   /* The title needs the menu's place. */
   .small .head :global(details) {

@@ -66,7 +66,10 @@
       {:else if type === "bargauge"}
         <span class="track"><i style:width="{share * 100}%" style:background={color}></i></span>
       {/if}
-      <b style:color={type === "stat" && colorMode !== "none" ? color : undefined}>
+      <b
+        style:--length={text.length}
+        style:color={type === "stat" && colorMode !== "none" ? color : undefined}
+      >
         <Anchor {link}>{text}</Anchor>
       </b>
       {#if type === "stat" && trend.length > 1}<Sparkline values={trend} />{/if}
@@ -84,7 +87,7 @@
     gap: 4px clamp(20px, 5cqw, 56px);
     min-height: 0;
     margin: 0;
-    padding: 0 14px 8px;
+    padding: 0 var(--inset, 14px) 8px;
     list-style: none;
   }
   li {
@@ -102,8 +105,11 @@
     white-space: nowrap;
   }
   .stat b {
-    font-size: clamp(14px, min(14cqw, 26cqh), 30px);
+    display: block;
+    /* A character is about 0.6 em wide. */
+    font-size: clamp(11px, min(max(14px, min(14cqw, 26cqh)), 140cqw / var(--length)), 30px);
     line-height: 1.15;
+    white-space: normal;
   }
   .stat.several b {
     font-size: 17px;
@@ -159,6 +165,23 @@
   }
   .bargauge b {
     text-align: right;
+  }
+  /* Names need the bars' place. */
+  @container (max-width: 220px) {
+    .bargauge.several {
+      grid-template-columns: minmax(0, 1fr) auto;
+      font-size: 11.5px;
+      line-height: 1.3;
+    }
+    .several .name {
+      font-size: inherit;
+    }
+    .several .track {
+      grid-area: 2 / 1 / 3 / 3;
+    }
+    .several i {
+      height: 4px;
+    }
   }
   .track {
     overflow: hidden;

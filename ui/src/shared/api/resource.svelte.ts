@@ -4,8 +4,8 @@ import { clock } from "../state/clock.svelte";
 import { ApiError } from "./client";
 
 /** Retry interval while the node is unreachable or not ready. */
-const RETRY_INTERVAL_MS = 4_000;
-const isRetryable = ({ status }: ApiError) => [0, 429, 503].includes(status);
+export const RETRY_INTERVAL_MS = 4_000;
+export const isRetryable = ({ status }: { status: number }) => [0, 429, 503].includes(status);
 
 export class Resource<T> {
   /** The latest data. Retained while refetching and after a failed refetch. */
