@@ -193,6 +193,8 @@ pub struct Facets {
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Facet {
     pub field: String,
+    /// The name in a filter that selects exactly the rows of a value.
+    pub tag: String,
     /// The 20 most frequent.
     pub values: Vec<FacetValue>,
     pub has_more: bool,
@@ -209,6 +211,8 @@ pub struct FacetValue {
 pub struct RowGroups {
     /// The first 500.
     pub groups: Vec<RowGroup>,
+    /// For each of the `fields`, the name in a filter that selects exactly the rows of a value.
+    pub tags: Vec<String>,
     pub has_more: bool,
     pub sql: String,
 }
@@ -263,7 +267,7 @@ pub struct PatternList {
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Translation {
     pub sql: String,
-    /// Its filter in LogQL for logs, and otherwise in TraceQL.
+    /// Its selection, apart from times, in LogQL for logs, and otherwise in TraceQL.
     pub query: String,
     /// The terms that this language has no equivalent of.
     pub omitted: Vec<String>,

@@ -10,7 +10,7 @@ use metaflow_api::common::PageRequest;
 use metaflow_api::explore::inventory::{
     Arrivals, ArrivalsRequest, HitKind, Namespace, Namespaces, SearchHit, SearchRequest, SearchResult,
 };
-use metaflow_query::filter::{Filter, Scope, syntax::literal};
+use metaflow_query::filter::{Comparison, Filter, Operator, Scope, Term};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
@@ -28,25 +28,29 @@ const READ_MAX: usize = 200;
 
 pub async fn search<S: Store>(reader: &Reader<S>, request: SearchRequest) -> Result<SearchResult, S::Error> {
     let contains = |tag: &str| {
-        let filter = Filter::parse(&format!("{tag}~{}", literal(&request.text)), Scope::Services)?;
-        Ok::<_, metaflow_query::Error>(filter.conditions().concat())
+        let values = vec![request.text.clone()];
+        let any = vec![Comparison { tag: tag.to_owned(), operator: Operator::Contains, values }];
+        let term = Term { text: String::new(), is_free_text: false, is_negated: false, any };
+        Filter { scope: Scope::Services, terms: vec![term] }.conditions().concat()
     };
     // In `WHERE`, the text would be sought in every pod that ever ran.
-    let is_hit = contains("hit")?;
+    let is_hit = contains("hit");
     let recent = Period::last(RECENT_SECONDS, reader.now).closed_from(RECENT_SECONDS);
-    let serving =
-        |tag| format!("SELECT {tag} AS hit FROM application WHERE {recent} GROUP BY hit HAVING {is_hit}");
+    let active = |tag: &str, table: &str| {
+        format!("SELECT {tag} AS hit FROM {table} WHERE {recent} GROUP BY hit HAVING {is_hit}")
+    };
     // These come from the dictionary, and so read no rows.
-    let named = |tag| contains(tag).map(|condition| format!("SHOW TAG {tag} VALUES WHERE {condition}"));
-    let statements = [serving("auto_service"), serving("pod"), named("host")?];
+    let named = |tag: &str| vec![format!("SHOW TAG {tag} VALUES WHERE {}", contains(tag))];
+    let services = vec![active("auto_service", "application"), active("auto_service_0", "application_map")];
+    let statements = [services, vec![active("pod", "application")], named("host")];
     let reads = Vec::from_iter(statements.iter().map(|sql| closest(reader, sql, &request.text)));
     let mut lists = try_join_all(reads).await?;
     if lists[0].is_empty() {
-        lists.push(closest(reader, &named("app_service")?, &request.text).await?);
+        lists.push(closest(reader, &named("app_service"), &request.text).await?);
     }
     // Pods that serve nothing or are long gone are so many that they are searched last.
     if lists[0].is_empty() && lists[1].is_empty() {
-        lists[1] = closest(reader, &named("pod")?, &request.text).await?;
+        lists[1] = closest(reader, &named("pod"), &request.text).await?;
     }
     let has_more = lists.iter().any(|names| names.len() > HITS_MAX);
     let kinds = [HitKind::Service, HitKind::Pod, HitKind::Host, HitKind::Sender].into_iter().zip(lists);
@@ -55,9 +59,15 @@ pub async fn search<S: Store>(reader: &Reader<S>, request: SearchRequest) -> Res
     Ok(SearchResult { hits: hits.collect(), has_more })
 }
 
-/// The names in a statement's last column: those that start with the text first, and then the shortest.
-async fn closest<S: Store>(reader: &Reader<S>, sql: &str, typed: &str) -> Result<Vec<String>, S::Error> {
-    let rows: Vec<Vec<Value>> = reader.rows(&format!("{sql} LIMIT {READ_MAX}")).await?;
+/// The names in the statements' last columns: those that start with the text first, and then the shortest.
+async fn closest<S: Store>(
+    reader: &Reader<S>,
+    statements: &[String],
+    typed: &str,
+) -> Result<Vec<String>, S::Error> {
+    let limited = Vec::from_iter(statements.iter().map(|sql| format!("{sql} LIMIT {READ_MAX}")));
+    let reads = Vec::from_iter(limited.iter().map(|sql| reader.rows::<Vec<Value>>(sql)));
+    let rows = try_join_all(reads).await?.concat();
     let mut names =
         Vec::from_iter(BTreeSet::from_iter(rows.iter().filter_map(|cells| cells.last().map(text))));
     let typed = typed.to_lowercase();
@@ -93,6 +103,14 @@ mod tests {
 
     use super::*;
     use crate::reader::tests::{reader, request, run};
+
+    #[test]
+    fn a_service_that_only_sends_requests_is_found() {
+        let store =
+            reader(|sql| if sql.contains("auto_service_0") { json!([["shopper"]]) } else { json!([]) });
+        let found = run(search(&store, request(json!({ "text": "shop" })))).hits;
+        assert_eq!(found, [SearchHit { kind: HitKind::Service, name: "shopper".to_owned() }]);
+    }
 
     #[test]
     fn all_pods_and_the_senders_of_logs_are_only_searched_without_other_hits() {

@@ -99,7 +99,7 @@ pub(crate) fn escaped_regex(text: &str) -> String {
 }
 
 /// Matches the lines of a pattern. One that ends with [`MORE`] describes only their start.
-fn pattern_regex(pattern: &str) -> String {
+pub(crate) fn pattern_regex(pattern: &str) -> String {
     let start = pattern.strip_suffix(MORE);
     // Numbers may be padded.
     let part = |(at, text)| format!("{}{}", if at == 0 { "^" } else { r" *\S+" }, escaped_regex(text));

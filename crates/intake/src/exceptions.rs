@@ -38,13 +38,14 @@ impl<'a> Exception<'a> {
         Some(Self::new(class, message, value("sentry.fingerprint")))
     }
 
-    /// From the span's first event named `exception`.
+    /// From the span's first event that describes one. Readers find the others in the column `events`.
     pub(crate) fn of_span(span: &'a Span) -> Option<Self> {
-        let event = span.events.iter().find(|event| event.name == "exception")?;
-        let [class, message, stack] =
-            [TYPE, MESSAGE, STACK_TRACE].map(|it| value(&event.attributes.values, it));
-        class.or(message).or(stack)?;
-        Some(Self::new(class.unwrap_or_default(), message.unwrap_or_default(), None))
+        span.events.iter().filter(|event| event.name == "exception").find_map(|event| {
+            let [class, message, stack] =
+                [TYPE, MESSAGE, STACK_TRACE].map(|it| value(&event.attributes.values, it));
+            class.or(message).or(stack)?;
+            Some(Self::new(class.unwrap_or_default(), message.unwrap_or_default(), None))
+        })
     }
 
     fn new(class: &'a str, message: &'a str, sent_group: Option<&str>) -> Self {

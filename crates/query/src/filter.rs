@@ -1,7 +1,7 @@
 //! The filter language of `docs/filters.md`, such as `shop code=5xx duration>1s -curl`.
 //!
 //! [`syntax`] splits a text into terms, [`meaning`] resolves each to comparisons of tags, and [`condition`]
-//! writes those as SQL. Tag names are checked when that is compiled for a table.
+//! writes those as SQL. Whether a table has their tags is checked when that is compiled.
 
 mod condition;
 mod meaning;
@@ -201,6 +201,15 @@ impl Scope {
     pub fn field(self, name: &str) -> String {
         let tag = tag_named(name);
         identifier(if self == Self::Spans { condition::span_tag(tag) } else { tag })
+    }
+
+    /// The name that compares only what [`Self::field`] shows. In a term, `pod` also matches the client's.
+    pub fn exact_name(self, name: &str) -> String {
+        let (filter, _) = Filter::parse_leniently(&format!("{name}~x"), self);
+        if self != Self::Requests || !filter.lists_client_side() || filter.has_client_tag() {
+            return name.to_owned();
+        }
+        if name == "service" { "server".to_owned() } else { format!("{}_1", tag_named(name)) }
     }
 }
 

@@ -5,7 +5,7 @@
 
 mod calendar;
 mod constant;
-mod deepflow;
+pub(crate) mod deepflow;
 pub(crate) mod export;
 mod lower;
 mod rewrite;

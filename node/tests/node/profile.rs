@@ -50,6 +50,31 @@ pub(crate) fn stacks(agent_id: u32, second: u64) -> Batch {
     batch(agent_id, 1, &IN_PROCESS, &texts, cells)
 }
 
+/// A process uses a tenth of a core for two minutes, and half a core for ten minutes after a pause of eight.
+fn regression(agent_id: u32, start: u64) -> Batch {
+    let ends = Vec::from_iter((0..120).chain(600..1_200).step_by(5).map(|second| start + second));
+    let column = |value: &dyn Fn(u64) -> u64| Vec::from_iter(ends.iter().copied().map(value));
+    let cells = [
+        ("start_time", column(&|end| (end - 5) * 1_000_000)),
+        ("time", column(&|end| end * 1_000_000)),
+        ("app_service_id", column(&|_| 1)),
+        ("profile_event_type", column(&|_| 2)),
+        ("profile_location_str", column(&|_| 3)),
+        ("profile_value", column(&|end| if end < start + 600 { 500_000 } else { 2_500_000 })),
+    ];
+    batch(agent_id, 4, &IN_PROCESS, &["catalog", "on-cpu", "[t] catalog;main"], cells)
+}
+
+async fn check_regression(node: &Node, start: u64) {
+    for (from, to, seconds, threads) in [(0, 600, 120, 0.1), (600, 1_200, 600, 0.5), (0, 1_800, 720, 0.433)] {
+        let request = json!({ "event": "on-cpu", "name": "catalog", "from": start + from, "to": start + to });
+        let (_, text) = node.push("/v1/explore/profiles", request).await;
+        let found: serde_json::Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(found["seconds"], seconds, "{text}");
+        assert!((found["rows"][0]["threads"].as_f64().unwrap() - threads).abs() < 0.001, "{text}");
+    }
+}
+
 fn slow_file(agent_id: u32, second: u64) -> Batch {
     let cells = [
         ("pid", vec![7]),
@@ -95,6 +120,11 @@ async fn profiles_file_events_and_process_exits_are_queryable() {
     flame_data(&node).await;
     sql(&node).await;
     check_commands(&node).await;
+    let batch = regression(agent_id, second / 60 * 60 - 3_600);
+    let number = batch.seq;
+    sender.send(batch).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, number)).await;
+    check_regression(&node, second / 60 * 60 - 3_600).await;
     node.terminate().await;
 }
 

@@ -10,7 +10,10 @@ use metaflow_query::filter::{identifier, quoted};
 use super::{Error, Pages, QueryBackend, limit_note};
 use crate::querier::cells::{Breakdown, CLIENT, Cell, Cells, Measure, SERVER};
 
-const ROWS_MAX: usize = 200;
+/// The page sorts these, so they include the rare ones, which may be the slowest.
+const ROWS_MAX: usize = 5_000;
+/// The combinations of tags that describe a service.
+const TAGGED_MAX: usize = 200;
 const PENDING_ROWS_MAX: usize = 10_000;
 
 /// An instance is a listening socket, because worker processes and their IDs come and go. Spans name their
@@ -64,7 +67,7 @@ impl<S: QueryBackend> Pages<S> {
             ServiceDetail { tags, figures: cell.figures.over(plan.coverage.rate_seconds()), pending }
         };
         let rows = cells.iter().map(row).collect();
-        Ok(self.page(ServiceDetails { rows }, plan, limit_note(&cells, ROWS_MAX, "200 busiest")))
+        Ok(self.page(ServiceDetails { rows }, plan, limit_note(&cells, ROWS_MAX, "5,000 busiest")))
     }
 
     /// The tags that it has as a server, or else as a client.
@@ -72,7 +75,7 @@ impl<S: QueryBackend> Pages<S> {
         let of_side = |role, side: &str| Breakdown {
             keys: TAGS.iter().chain(&LABEL_SETS).map(|tag| identifier(&format!("{tag}{side}"))).collect(),
             focus: Some((role, name.to_owned())),
-            ..self.breakdown(&[], Measure::Requests, ROWS_MAX)
+            ..self.breakdown(&[], Measure::Requests, TAGGED_MAX)
         };
         let mut found = self.census(of_side(SERVER, "_1")).await?;
         if found.cells.is_empty() {

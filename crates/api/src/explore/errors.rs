@@ -88,6 +88,7 @@ pub struct Occurrence {
     /// Unix microseconds.
     pub time: u64,
     pub trace_id: String,
+    pub span_id: String,
     pub host: String,
     pub message: String,
     pub stack: String,

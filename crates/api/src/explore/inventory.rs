@@ -80,6 +80,8 @@ pub struct ProfiledRequest {
 pub struct ProfiledList {
     /// The busiest 1,000.
     pub rows: Vec<Profiled>,
+    /// How much of the range has samples of any process. The averages are over this time.
+    pub seconds: u32,
     pub sql: String,
 }
 
@@ -116,6 +118,9 @@ pub struct ObservationRequest {
     pub logs_from: u32,
     #[serde(default)]
     pub logs_to: u32,
+    /// The service that the observation belongs to.
+    #[serde(default)]
+    pub service: String,
 }
 
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -123,6 +128,8 @@ pub struct ObservationTags {
     /// Those that a trace does not include, such as `pod_1` and `user_agent`.
     pub tags: BTreeMap<String, String>,
     pub has_logs: bool,
+    /// Whether any of those log records is the `service`'s.
+    pub has_own_logs: bool,
 }
 
 /// A request from the live stream.

@@ -23,6 +23,7 @@ pub async fn facets<S: Store>(reader: &Reader<S>, request: GroupingRequest) -> R
     let rows = selected.clauses();
     let facet = |(field, column): (&String, &String)| Facet {
         field: field.clone(),
+        tag: selected.table.scope.exact_name(field),
         sql: format!(
             "SELECT {column} AS facet, {count} AS found\n{rows}\nGROUP BY facet \
              ORDER BY found DESC, toString(facet) LIMIT {VALUES_MAX}"
@@ -89,6 +90,7 @@ pub async fn groups<S: Store>(reader: &Reader<S>, request: GroupingRequest) -> R
     };
     Ok(RowGroups {
         groups: rows.iter().take(GROUPS_MAX).map(group).collect(),
+        tags: request.fields.iter().map(|field| selected.table.scope.exact_name(field)).collect(),
         has_more: rows.len() > GROUPS_MAX,
         sql: format!("{statement} LIMIT {GROUPS_MAX}"),
     })

@@ -12,7 +12,7 @@ use metaflow_api::{
 };
 use metaflow_query::{
     Error,
-    filter::{Filter, Scope, quoted},
+    filter::{Comparison, Filter, Scope, Term, quoted},
 };
 use serde::Deserialize;
 
@@ -28,6 +28,19 @@ const GROUPS_MAX: usize = 2_000;
 const OCCURRENCES_MAX: usize = 20;
 /// How much of two messages is compared.
 const COMPARED_CHARS_MAX: usize = 80;
+
+/// Makes a statement on spans read one row per event. The stored columns describe only a span's first
+/// exception, so these names hide them. As when those are stored, groups ignore words with a digit.
+const EACH_EVENT: &str = r"WITH
+  arrayJoin(arrayZip(JSONExtractArrayRaw(events), arrayEnumerate(JSONExtractArrayRaw(events)))) AS numbered,
+  tupleElement(numbered, 1) AS event,
+  JSONExtractString(event, 'attributes', 'exception.type') AS exception_type,
+  substringUTF8(extract(JSONExtractString(event, 'attributes', 'exception.message'), '\\S[^\\r\\n]*'), 1, 300)
+    AS exception_message,
+  hex(cityHash64(exception_type,
+    substringUTF8(replaceRegexpAll(exception_message, '[\\w.:+-]*\\d[\\w.:+-]*', ''), 1, 200))) AS alike
+";
+const EACH_RECORD: &str = "WITH toString(exception_group) AS alike\n";
 
 /// A row of [`groups_statement`].
 #[derive(Deserialize)]
@@ -74,21 +87,19 @@ pub async fn occurrences<S: Store>(
     let (table, rest) = request.key.split_once(':').ok_or_else(invalid)?;
     let (group, service) = rest.split_once(':').ok_or_else(invalid)?;
     let signal = table.parse().ok().filter(|signal| *signal != Signal::Requests).ok_or_else(invalid)?;
-    let own = [format!("exception_group = {}", quoted(group)), format!("auto_service = {}", quoted(service))];
+    let own = [format!("alike = {}", quoted(group)), format!("auto_service = {}", quoted(service))];
     let selected = reported_in(signal, &request.page, reader.now)?.and(own);
     let sent_or = |name: &str, otherwise: &str| {
         let sent = match signal {
             Signal::Logs => format!("`attribute.exception.{name}`"),
-            _ => format!(
-                "JSONExtractString(arrayFirst(event -> JSONExtractString(event, 'name') = 'exception',\n    \
-                 JSONExtractArrayRaw(events)), 'attributes', 'exception.{name}')"
-            ),
+            _ => format!("JSONExtractString(event, 'attributes', 'exception.{name}')"),
         };
         format!("if({sent} != '', {sent}, {otherwise})")
     };
     let sql = format!(
-        "SELECT end_time, trace_id, host,\n  {} AS message,\n  {} AS stack\n{}\n\
+        "{}SELECT end_time, trace_id, span_id, host,\n  {} AS message,\n  {} AS stack\n{}\n\
          ORDER BY end_time DESC LIMIT {OCCURRENCES_MAX}",
+        definitions(signal),
         sent_or("message", "exception_message"),
         sent_or("stacktrace", if signal == Signal::Logs { "body" } else { "''" }),
         selected.clauses(),
@@ -100,33 +111,52 @@ pub async fn occurrences<S: Store>(
 fn reported_in(signal: Signal, page: &PageRequest, now: u32) -> Result<Selected, Error> {
     let table = Table::of(signal);
     let on_requests = Filter::from_parameters(&page.filter, page.lenient, Scope::Requests)?;
-    let terms = Vec::from_iter(on_requests.terms.into_iter().map(|term| term.text));
-    let (filter, _) = Filter::parse_leniently(&terms.join(" "), table.scope);
+    let terms = on_requests.terms.iter().filter_map(|term| applied(term, table.scope)).collect();
+    let mut more = vec!["exception_group != ''".to_owned()];
+    if signal == Signal::Spans {
+        more.push("JSONExtractString(event, 'name') = 'exception'".to_owned());
+    }
     Ok(Selected {
         table,
         period: Period::new(page, now)?,
-        filter,
-        more: vec!["exception_group != ''".to_owned()],
+        filter: Filter { scope: table.scope, terms },
+        more,
     })
 }
 
+/// A term on requests as one on logs or spans. What searches error messages also searches the exceptions.
+fn applied(term: &Term, scope: Scope) -> Option<Term> {
+    let mut any =
+        Filter::parse_leniently(&term.text, scope).0.terms.pop().map(|own| own.any).unwrap_or_default();
+    for search in term.any.iter().filter(|comparison| comparison.tag == "response_exception") {
+        let on = |tag: &str| Comparison { tag: tag.to_owned(), ..search.clone() };
+        any.extend(["exception_type", "exception_message"].map(on));
+        any.extend((term.is_free_text && scope == Scope::Logs).then(|| on("auto_service")));
+    }
+    (!any.is_empty()).then(|| Term { any, ..term.clone() })
+}
+
+fn definitions(signal: Signal) -> &'static str {
+    if signal == Signal::Logs { EACH_RECORD } else { EACH_EVENT }
+}
+
 fn groups_statement(selected: &Selected, width: u32) -> String {
+    // What was sent again to another node has a second row.
     let count = match selected.table.signal {
-        // An event that was sent again to another node has a second row.
         Signal::Logs => {
             "countIf(NOT exist(`attribute.sentry.event_id`)) + UniqExact(`attribute.sentry.event_id`)"
         }
-        // Every span that an exception passes through records it.
-        _ => "Uniq(trace_id)",
+        _ => "uniq(cityHash64(span_key, tupleElement(numbered, 2))) * sum(weight) / count()",
     };
     format!(
-        "SELECT exception_group, service, any(kind) AS type, argMax(said, last) AS message,\n  \
+        "SELECT exceptions, service, any(kind) AS type, argMax(said, last) AS message,\n  \
          sum(found) AS occurrences, min(first) AS earliest, max(last) AS latest,\n  \
          groupArray(t) AS buckets, groupArray(found) AS counts\n\
-         FROM (SELECT exception_group, auto_service AS service, time(time, {width}) AS t,\n  \
+         FROM ({}SELECT alike AS exceptions, auto_service AS service, time(time, {width}) AS t,\n  \
          any(exception_type) AS kind, argMax(exception_message, end_time) AS said, {count} AS found,\n  \
-         min(time) AS first, max(time) AS last\n  {} GROUP BY exception_group, service, t)\n\
-         GROUP BY exception_group, service ORDER BY occurrences DESC LIMIT {GROUPS_MAX}",
+         min(time) AS first, max(time) AS last\n  {} GROUP BY exceptions, service, t)\n\
+         GROUP BY exceptions, service ORDER BY occurrences DESC LIMIT {GROUPS_MAX}",
+        definitions(selected.table.signal),
         selected.clauses()
     )
 }
@@ -160,6 +190,17 @@ mod tests {
     use crate::reader::tests::{reader, request, run};
 
     #[test]
+    fn the_filter_searches_types_and_messages() {
+        for filter in ["OutOfStock", "exception~OutOfStock", "-exception~OutOfStock level=warn"] {
+            let page = json!({ "filter": filter, "lenient": true });
+            let found = run(exceptions(&reader(|_| json!([])), request(page)));
+            let searched = "exception_type ILIKE '%OutOfStock%' OR exception_message ILIKE '%OutOfStock%'";
+            assert!(found.sql.iter().all(|sql| sql.contains(searched) && !sql.contains("warn")), "{filter}");
+            assert!(!found.is_partly_filtered, "{filter}");
+        }
+    }
+
+    #[test]
     fn an_exception_that_was_logged_and_traced_counts_once() {
         let row = |kind: &str, message: &str| json!(["g", "a:b", kind, message, 3, 61, 99, [60, 99], [1, 2]]);
         let store = reader(|sql| match sql.contains("FROM logs") {
@@ -176,7 +217,7 @@ mod tests {
         assert!(store.into_notes()[0].ends_with("message: 1"));
         for group in found.groups {
             let sql = run(occurrences(&reader(|_| json!([])), request(json!({ "key": group.key })))).sql;
-            assert!(sql.contains("exception_group = 'g' AND auto_service = 'a:b'"), "{sql}");
+            assert!(sql.contains("alike = 'g' AND auto_service = 'a:b'"), "{sql}");
         }
     }
 }

@@ -1,13 +1,17 @@
-//! Translates a filter into TraceQL or LogQL, as the start of a query.
+//! Translates a selection into TraceQL or LogQL, as the start of a query.
 
-use metaflow_api::explore::{ListRequest, Signal, Translation};
+use metaflow_api::explore::{ChartArea, ListRequest, RowSelection, Signal, Translation};
 use metaflow_query::{
     Error,
-    filter::{Comparison, Filter, Operator, Scope, Term},
+    filter::{Comparison, Filter, Operator, Term},
 };
+use metaflow_schema::enums::ResponseStatus;
 use serde_json::Value;
 
-use crate::{list::Listing, selection::escaped_regex};
+use crate::{
+    list::Listing,
+    selection::{Selected, escaped_regex, pattern_regex},
+};
 
 /// The tags that both languages have as labels.
 const LABELED_TAGS: [&str; 9] = [
@@ -22,21 +26,37 @@ const LABELED_TAGS: [&str; 9] = [
     "region",
 ];
 
+/// The names of the HTTP status code, in today's semantic conventions and in earlier ones.
+const CODES: [&str; 2] = ["span.http.response.status_code", "span.http.status_code"];
+
 pub fn translation(request: &ListRequest, now: u32) -> Result<Translation, Error> {
     let sql = Listing::new(request, now)?.readable();
-    let is_log = request.selection.signal == Signal::Logs;
-    let scope = if is_log { Scope::Logs } else { Scope::Spans };
-    let (filter, _) = Filter::parse_leniently(&request.selection.page.filter, scope);
+    let RowSelection { signal, page: _, pattern, condition, area } = &request.selection;
+    let is_log = *signal == Signal::Logs;
+    let mut filter = Selected::new(&request.selection, now)?.filter;
+    filter.terms.extend(Filter::parse(&area_terms(area.unwrap_or_default(), is_log), filter.scope)?.terms);
     let mut parts = vec![];
-    let mut omitted = vec![];
+    let mut omitted = Vec::from_iter((!condition.is_empty()).then(|| condition.clone()));
     for term in filter.terms {
         match if is_log { log_condition(&term) } else { span_condition(&term) } {
             Some(part) => parts.push(part),
             None => omitted.push(term.text),
         }
     }
+    parts.extend((is_log && !pattern.is_empty()).then(|| format!("|~ {}", string(&pattern_regex(pattern)))));
     let query = if is_log { log_query(parts) } else { format!("{{ {} }}", parts.join(" && ")) };
     Ok(Translation { sql, query, omitted })
+}
+
+/// An area as a filter. Its times are not part of a query in these languages.
+fn area_terms(ChartArea { least, most, only_errors, from: _, to: _ }: ChartArea, is_log: bool) -> String {
+    let errors = if is_log { "level>=error" } else { "status=error" };
+    let terms = [
+        only_errors.then(|| errors.to_owned()),
+        least.map(|least| format!("duration>={least}")),
+        most.map(|most| format!("duration<{most}")),
+    ];
+    Vec::from_iter(terms.into_iter().flatten()).join(" ")
 }
 
 fn string(text: &str) -> String {
@@ -64,12 +84,13 @@ fn span_condition(term: &Term) -> Option<String> {
     let mut parts = vec![];
     for comparison in &term.any {
         let Comparison { tag, values, .. } = comparison;
-        if tag == "response_status_str" && values.len() > 1 && values.iter().all(|value| value != "normal") {
-            parts.push("status = error".to_owned());
-            continue;
-        }
+        let has = |status: &ResponseStatus| values.iter().any(|value| value == status.name());
+        let has_errors = tag == "response_status_str" && ResponseStatus::ERRORS.iter().all(has);
+        parts.extend(has_errors.then(is_failed));
         for value in values {
-            parts.push(span_comparison(comparison, value)?);
+            if !(has_errors && ResponseStatus::ERRORS.iter().any(|status| value == status.name())) {
+                parts.push(span_comparison(comparison, value)?);
+            }
         }
     }
     Some(match (term.is_negated, parts.len()) {
@@ -77,6 +98,25 @@ fn span_condition(term: &Term) -> Option<String> {
         (false, 1) => parts.concat(),
         (false, _) => format!("({})", parts.join(" || ")),
     })
+}
+
+fn on_code(condition: impl Fn(&str) -> String) -> String {
+    format!("({})", CODES.map(condition).join(" || "))
+}
+
+/// A server leaves the status of its span unset if the client is at fault.
+fn is_failed() -> String {
+    format!("(status = error || (status != ok && {}))", on_code(|code| format!("{code} >= 400")))
+}
+
+fn status_condition(name: &str) -> Option<String> {
+    let is_4xx = on_code(|code| format!("({code} >= 400 && {code} < 500)"));
+    match ResponseStatus::ALL.iter().find(|status| status.name() == name)? {
+        ResponseStatus::Normal => Some(format!("!{}", is_failed())),
+        ResponseStatus::ClientError => Some(format!("(status != ok && {is_4xx})")),
+        ResponseStatus::ServerError => Some(format!("({} && !{is_4xx})", is_failed())),
+        _ => None,
+    }
 }
 
 fn span_comparison(comparison: &Comparison, value: &str) -> Option<String> {
@@ -90,31 +130,36 @@ fn span_comparison(comparison: &Comparison, value: &str) -> Option<String> {
             let is_word = !value.is_empty() && value.chars().all(|letter| letter.is_ascii_lowercase());
             return (sign == Some("=") && is_word).then(|| format!("kind = {value}"));
         }
-        ("response_status_str", _) => return (value == "normal").then(|| "status != error".to_owned()),
+        ("response_status_str", _) => return status_condition(value),
+        ("response_code", _) => {
+            let code: u32 = value.parse().ok()?;
+            let end = code.saturating_add(100);
+            return match (comparison.operator, sign) {
+                (Operator::Class, _) => Some(on_code(|name| format!("({name} >= {code} && {name} < {end})"))),
+                (_, sign) => sign.map(|sign| on_code(|name| format!("{name} {sign} {code}"))),
+            };
+        }
         ("span_name", _) => "name".to_owned(),
         ("trace_id", _) => "trace:id".to_owned(),
         ("request_type", _) => "span.http.request.method".to_owned(),
-        ("response_code", _) => "span.http.response.status_code".to_owned(),
         (_, Some(("attribute", key))) => format!(".{key}"),
         (_, Some(("resource", key))) => format!("resource.{key}"),
         _ => format!("resource.metaflow.{}", label(comparison)?),
     };
     let is_number =
         value.parse::<f64>().is_ok() && !value.contains(|letter: char| letter.is_ascii_alphabetic());
-    match sign {
-        None if comparison.operator == Operator::Class => {
-            Some(format!("({field} >= {value} && {field} < {})", value.parse::<u32>().ok()? + 100))
-        }
+    let condition = match sign {
         None => Some(format!("{field} =~ {}", string(&regex(comparison.operator, value)?))),
-        Some(sign) if sign != "=" || comparison.tag == "response_code" => {
-            is_number.then(|| format!("{field} {sign} {value}"))
-        }
+        Some(sign) if sign != "=" => is_number.then(|| format!("{field} {sign} {value}")),
         // Attributes keep their types in TraceQL.
         Some(_) if attribute.is_some() && (is_number || matches!(value, "true" | "false")) => {
             Some(format!("({field} = {value} || {field} = {})", string(value)))
         }
         Some(_) => Some(format!("{field} = {}", string(value))),
-    }
+    }?;
+    // A service's other spans are its own calls and its internal work.
+    let is_server = attribute.is_none() && comparison.side() == "_1";
+    Some(if is_server { format!("({condition} && (kind = server || kind = consumer))") } else { condition })
 }
 
 /// A matcher of the stream selector, or a stage if it starts with `|` or `!`.
@@ -171,20 +216,33 @@ mod tests {
 
     #[test]
     fn filters_on_spans_become_traceql() {
-        let query = r#"{ resource.metaflow.service = "cart" && duration > 1000000us }"#;
-        check("requests", "server=cart duration>1s", query, &[]);
-        check(
-            "spans",
-            "-status=error attribute.n=7",
-            r#"{ !(status = error) && (.n = 7 || .n = "7") }"#,
-            &[],
+        let query = concat!(
+            r#"{ (resource.metaflow.service = "cart" && (kind = server || kind = consumer))"#,
+            " && duration > 1000000us }"
         );
+        check("requests", "server=cart duration>1s", query, &[]);
+        check("spans", "attribute.n=7 status=timeout", r#"{ (.n = 7 || .n = "7") }"#, &["status=timeout"]);
+        let query = "{ !(status = error || (status != ok && \
+                     (span.http.response.status_code >= 400 || span.http.status_code >= 400))) }";
+        check("requests", "status=ok", query, &[]);
         check(
             "spans",
             r#"client=web timeout span_name="a\"b""#,
             r#"{ name = "a\"b" }"#,
             &["client=web", "timeout"],
         );
+    }
+
+    #[test]
+    fn a_pattern_and_an_area_are_part_of_the_query() {
+        let query = |list| translation(&request(list), NOW).unwrap().query;
+        let area = json!({ "only_errors": true });
+        assert_eq!(
+            query(json!({ "signal": "logs", "fields": [], "pattern": "ok", "area": area })),
+            r#"{service_name=~".+"} | detected_level=~"error|fatal|critical" |~ "^ok$""#
+        );
+        let slow = json!({ "signal": "spans", "fields": [], "area": { "least": 5, "most": 9 } });
+        assert_eq!(query(slow), "{ duration >= 5us && duration < 9us }");
     }
 
     #[test]

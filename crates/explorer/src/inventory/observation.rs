@@ -4,14 +4,21 @@ use std::collections::BTreeMap;
 
 use futures::future::try_join;
 use metaflow_api::explore::inventory::{LiveRequestKey, ObservationRequest, ObservationTags, StoredRequest};
-use metaflow_query::{Error, filter::quoted};
+use metaflow_query::{
+    Error,
+    filter::{Filter, Scope, quoted, syntax::term},
+};
 use metaflow_schema::{
     catalog::ROW_ID,
     enums::{Kind, ObservationPoint},
 };
 use serde_json::Value;
 
-use crate::{Reader, Store, list::parse_position, reader::text};
+use crate::{
+    Reader, Store,
+    list::parse_position,
+    reader::{Count, text},
+};
 
 const SIDE_TAGS: [&str; 7] = ["host", "process", "unit", "container", "pod", "pod_ns", "region"];
 const REQUEST_TAGS: [&str; 5] =
@@ -26,19 +33,22 @@ pub async fn tags<S: Store>(
     let (columns, rows) = lookup(&request)?;
     let values = Vec::from_iter(columns.iter().map(|(_, sql)| sql.as_str()));
     let sql = format!("SELECT {} {rows} LIMIT 1", values.join(", "));
-    let ObservationRequest { trace_id, logs_from, logs_to, .. } = &request;
+    let ObservationRequest { trace_id, logs_from, logs_to, service, .. } = &request;
+    let is_own =
+        Filter::from_parameters(&term("service", service), false, Scope::Logs)?.conditions().concat();
+    let logs_sql = format!(
+        "SELECT count(), countIf({is_own}) FROM logs \
+         WHERE time >= {logs_from} AND time < {logs_to} AND trace_id = {}",
+        quoted(trace_id)
+    );
     let logs = async {
-        let rows = format!("time >= {logs_from} AND time < {logs_to} AND trace_id = {}", quoted(trace_id));
-        if trace_id.is_empty() {
-            Ok(0)
-        } else {
-            reader.count(&format!("SELECT count() FROM logs WHERE {rows}")).await
-        }
+        if trace_id.is_empty() { Ok(vec![]) } else { reader.rows::<(Count, Count)>(&logs_sql).await }
     };
     let (found, logs) = try_join(reader.rows::<Vec<Value>>(&sql), logs).await?;
     let cells = found.first().into_iter().flatten().map(text);
     let tags = BTreeMap::from_iter(columns.into_iter().map(|(tag, _)| tag).zip(cells));
-    Ok(ObservationTags { tags, has_logs: logs > 0 })
+    let (Count(all), Count(own)) = logs.first().copied().unwrap_or_default();
+    Ok(ObservationTags { tags, has_logs: all > 0, has_own_logs: own > 0 })
 }
 
 /// Each tag with its SQL, and the clauses that select the row.
@@ -84,6 +94,16 @@ mod tests {
 
     use super::*;
     use crate::reader::tests::{reader, request, run};
+
+    #[test]
+    fn the_lines_of_a_trace_may_be_another_services() {
+        let store = reader(|sql| if sql.contains("FROM logs") { json!([[1, 0]]) } else { json!([]) });
+        let id = "1700000000000000-1-2-4-0-0-3";
+        let end_time = 1_700_000_001_000_000_u64;
+        let observation = json!({ "id": id, "end_time": end_time, "trace_id": "ab", "service": "a b" });
+        let found = run(tags(&store, request(observation)));
+        assert_eq!((found.has_logs, found.has_own_logs), (true, false));
+    }
 
     #[test]
     fn each_kind_of_observation_is_read_from_its_table() {

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use futures::future::try_join;
 use metaflow_api::explore::inventory::{Profiled, ProfiledChart, ProfiledList, ProfiledRequest};
 use metaflow_query::{
     Error,
@@ -29,23 +30,42 @@ pub async fn list<S: Store>(reader: &Reader<S>, request: ProfiledRequest) -> Res
     let group = if request.group.is_empty() { "app_service" } else { checked_field(&request.group)? };
     let sql = format!(
         "SELECT {} AS name, Sum(profile_value) AS spent, Uniq(app_service) AS processes,\n  \
-         Uniq(host) AS hosts, min(time) AS first\n{}\nGROUP BY name ORDER BY spent DESC LIMIT {LISTED_MAX}",
+         Uniq(host) AS hosts\n{}\nGROUP BY name ORDER BY spent DESC LIMIT {LISTED_MAX}",
         Scope::Services.field(group),
         clauses(TABLE, [vec![period.condition()], conditions(&request)?].concat()),
     );
-    let rows: Vec<(String, Count, u64, u64, u32)> = reader.rows(&sql).await?;
+    let (rows, seconds) =
+        try_join(reader.rows::<(String, Count, u64, u64)>(&sql), sampled_seconds(reader, &period, &request))
+            .await?;
     reader.note_limit(rows.len(), LISTED_MAX, "busiest");
-    // Agents may have started partway through the range.
-    let stored = stored(&period, reader.now);
-    let first = rows.iter().map(|(.., first)| *first).min().unwrap_or_default().max(stored.start);
-    let seconds = stored.end.saturating_sub(first).max(RATE_SECONDS_MIN).min(stored.len() as u32).max(1);
-    let row = |(name, spent, processes, hosts, _)| Profiled {
+    let row = |(name, spent, processes, hosts)| Profiled {
         name,
-        threads: threads(spent, seconds),
+        threads: threads(spent, seconds.max(1)),
         processes,
         hosts,
     };
-    Ok(ProfiledList { rows: rows.into_iter().map(row).collect(), sql })
+    Ok(ProfiledList { rows: rows.into_iter().map(row).collect(), seconds, sql })
+}
+
+/// For how long agents were sampling. An idle process has no samples, so those of all processes tell.
+async fn sampled_seconds<S: Store>(
+    reader: &Reader<S>,
+    period: &Period,
+    ProfiledRequest { page, event, .. }: &ProfiledRequest,
+) -> Result<u32, S::Error> {
+    let all = ProfiledRequest { page: page.clone(), event: event.clone(), ..ProfiledRequest::default() };
+    let sql = format!(
+        "SELECT min(start_time), min(time), max(time), uniqExact(intDiv(time, 60)) {}",
+        clauses(TABLE, [vec![period.condition()], conditions(&all)?].concat()),
+    );
+    let rows: Vec<[Count; 4]> = reader.rows(&sql).await?;
+    let [start_micros, first, last, minutes] = rows.first().copied().unwrap_or_default().map(|it| it.0);
+    if minutes == 0 {
+        return Ok(0);
+    }
+    let empty_minutes = (last / 60 - first / 60 + 1).saturating_sub(minutes);
+    let seconds = last.saturating_sub(start_micros / 1_000_000 + 60 * empty_minutes) as u32;
+    Ok(seconds.max(RATE_SECONDS_MIN.min(period.range.len() as u32)))
 }
 
 pub async fn chart<S: Store>(
@@ -97,12 +117,17 @@ mod tests {
     use crate::reader::tests::{reader, request, run};
 
     #[test]
-    fn an_average_starts_with_the_first_sample_but_covers_at_least_a_minute() {
-        let threads = |first: u32| {
-            let store = reader(|_| json!([["a", 1.2e9, 1, 1, first], ["b", 0, 1, 1, 999]]));
-            run(list(&store, request(json!({ "event": "on-cpu", "from": 0, "to": 1_000 })))).rows[0].threads
+    fn an_average_is_over_the_time_with_samples_but_at_least_a_minute() {
+        let average = |(first, last, minutes): (u64, u64, u64)| {
+            let store = reader(|sql| match sql.contains("GROUP BY") {
+                true => json!([["a", 1.2e9, 1, 1]]),
+                false => json!([[(first - 5) * 1_000_000, first, last, minutes]]),
+            });
+            let found = run(list(&store, request(json!({ "event": "on-cpu", "from": 0, "to": 2_000 }))));
+            (found.seconds, found.rows[0].threads)
         };
-        assert_eq!([0, 880, 999].map(threads), [1.2, 10.0, 20.0]);
+        let cases = [(5, 1_200, 21), (1_085, 1_200, 3), (5, 1_200, 11), (999, 999, 1)];
+        assert_eq!(cases.map(average), [(1_200, 1.0), (120, 10.0), (600, 2.0), (60, 20.0)]);
     }
 
     #[test]

@@ -1,11 +1,15 @@
 //! Resolves a term's aliases, units and names of values, and says what is wrong with an invalid one.
 
-use metaflow_schema::enums::{LogLevel, ResponseStatus};
+use metaflow_schema::{
+    catalog,
+    enums::{L7Protocol, LogLevel, ResponseStatus},
+};
 
 use super::{
     Comparison, Operator, Scope, Term,
     syntax::{MISTYPED_STARTS, SIGNS, Written},
 };
+use crate::{error::nearest, sql::deepflow::is_column};
 
 /// Short names of frequently used tags.
 pub const ALIASES: [(&str, &str); 21] = [
@@ -47,6 +51,8 @@ const SIZES: [(&str, f64); 8] = [
     ("gib", 1_073_741_824.0),
 ];
 
+/// The tables that filters are applied to.
+const TABLES: [&str; 5] = ["requests", "application_map", "spans", "logs", "in_process"];
 /// Prefixes of the tags that only some scopes have.
 const ONLY_LOGS: [&str; 4] = ["level", "body", "severity", "label."];
 const ONLY_SPANS: [&str; 7] =
@@ -96,15 +102,36 @@ pub(super) fn resolve(written: &Written<'_>, scope: Scope) -> Result<Term, Strin
         is_negated: written.has_minus() != written.sign.starts_with('!'),
         any: vec![],
     };
+    let tag = tag_named(written.tag);
+    if !term.is_free_text {
+        check_scope(tag, scope)?;
+        check_name(tag)?;
+    }
+    // Otherwise nothing would select HTTP without HTTP2.
+    let is_exact = tag == "l7_protocol_str" && operator == Operator::Equal && written.list.starts_with('"');
     for value in &values {
         if term.is_free_text {
             searched_tags(value, scope).iter().for_each(|tag| term.add(tag, operator, value));
+        } else if is_exact && L7Protocol::ALL.iter().any(|protocol| protocol.name() == value.as_str()) {
+            term.add(tag, Operator::Is, value);
         } else {
-            check_scope(tag_named(written.tag), scope)?;
-            term.compare(tag_named(written.tag), operator, value, scope)?;
+            term.compare(tag, operator, value, scope)?;
         }
     }
     Ok(term)
+}
+
+/// A name that no table has is a typo, or text such as `user=alice` from a log line.
+fn check_name(tag: &str) -> Result<(), String> {
+    let tables = || TABLES.into_iter().filter_map(catalog::family);
+    if tables().any(|table| is_column(table, tag)) {
+        return Ok(());
+    }
+    let mut names = Vec::from_iter(ALIASES.map(|(alias, _)| alias));
+    names.extend(tables().flat_map(|table| &table.tags).map(|known| known.name.as_str()));
+    let similar = nearest(tag, names.into_iter(), "");
+    let similar = if similar.is_empty() { similar } else { format!(" ({similar})") };
+    Err(format!("there is no such tag{similar}; quote it to search for it"))
 }
 
 fn check_syntax(

@@ -36,6 +36,10 @@ impl Written<'_> {
     }
 
     pub(super) fn values(&self) -> Vec<String> {
+        // In pasted text, such as `12:00:05,123`, a comma is a character like any other.
+        if self.tag.is_empty() && !self.list.starts_with('"') && self.list.contains(|letter| letter != ',') {
+            return vec![self.list.to_owned()];
+        }
         let values = split(self.list, |letter| letter == ',').filter(|(_, value)| !value.is_empty());
         values.map(|(_, value)| unquoted(value)).collect()
     }
@@ -90,8 +94,11 @@ pub fn literal(value: &str) -> String {
     value.to_owned()
 }
 
-/// The term `tag=value`.
+/// The term `tag=value`, for exactly that value.
 pub fn term(tag: &str, value: &str) -> String {
+    if tag == "protocol" && literal(value) == value {
+        return format!("{tag}=\"{value}\"");
+    }
     format!("{tag}={}", literal(value))
 }
 

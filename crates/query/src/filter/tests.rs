@@ -51,6 +51,7 @@ fn free_text_searches_what_the_scope_lists() {
     check(Requests, "example.org/a-b", &searches("example.org/a-b"));
     check(Requests, "host=web-1 -curl", &format!("host = 'web-1' AND NOT {}", searches("curl")));
     check(Services, "shop /cart", "auto_service ILIKE '%shop%' AND endpoint ILIKE '%/cart%'");
+    check(Logs, "12:00:05,123", "body ILIKE '%12:00:05,123%'");
     check(Logs, "refused", "body ILIKE '%refused%'");
     check(Logs, "\"OR\" \"=\"", "body ILIKE '%OR%' AND body ILIKE '%=%'");
 }
@@ -76,6 +77,8 @@ fn values_have_units_classes_and_names() {
     );
     check(Requests, "size>1KiB", "response_length > '1024'");
     check(Requests, "protocol=postgres", "l7_protocol_str ILIKE 'postgres%'");
+    check(Requests, &term("protocol", "HTTP"), "l7_protocol_str ILIKE 'HTTP'");
+    check(Requests, "protocol=\"postgres\"", "l7_protocol_str ILIKE 'postgres%'");
     check(Requests, "method=get", "request_type ILIKE 'get'");
     check(Logs, "service=cart", "(auto_service = 'cart' OR app_service = 'cart')");
     check(Logs, "level>=error", "level_str IN ('error', 'fatal')");
@@ -139,6 +142,8 @@ fn an_invalid_term_has_a_message_and_a_position() {
         (Logs, "code=500", "does not apply to logs"),
         (Logs, "client=a", "does not apply to logs"),
         (Logs, "level>fatal", "there is no such level"),
+        (Logs, "customer=alice3", "there is no such tag; quote it to search for it"),
+        (Spans, "endpiont=/", "there is no such tag (did you mean endpoint?); quote it to search for it"),
         (Live, "host=web-1", "live requests lack this tag"),
     ] {
         let filter = format!("🛒  {text} b");
@@ -162,6 +167,14 @@ fn terms_tell_which_table_they_need() {
         let filter = Filter::parse(text, Services).unwrap();
         assert_eq!((filter.needs_request_log(), filter.has_client_tag()), expected, "{text}");
     }
+}
+
+#[test]
+fn a_field_of_requests_is_compared_on_the_side_that_is_shown() {
+    let names = ["service", "zone", "k8s.label.app", "client", "pod_1", "code", "attribute.a"];
+    let exact = ["server", "az_1", "k8s.label.app_1", "client", "pod_1", "code", "attribute.a"];
+    assert_eq!(names.map(|name| Requests.exact_name(name)), exact);
+    assert_eq!(names.map(|name| Spans.exact_name(name)), names);
 }
 
 #[test]

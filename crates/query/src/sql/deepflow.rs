@@ -71,6 +71,11 @@ pub(super) fn definition(family: &'static LogicalTable, name: &str) -> Option<De
     (!has_field(family, name) && has_field(family, &needed)).then_some(Definition { sql, note })
 }
 
+/// Whether a query on the table can use this name.
+pub(crate) fn is_column(family: &'static LogicalTable, name: &str) -> bool {
+    has_field(family, name) || definition(family, name).is_some()
+}
+
 /// The tag and table that have the values of a defined tag.
 pub(super) fn listed_as(family: &'static LogicalTable, tag: &Name) -> Option<(Name, Option<Name>)> {
     let Definition { sql, note: _ } = definition(family, &tag.text)?;

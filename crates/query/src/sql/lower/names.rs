@@ -11,7 +11,7 @@ use sqlparser::{
 use super::{Clause, Lowerer, expr::Term};
 use crate::{
     error::{Error, Position, clip, nearest},
-    plan::{has_field, star_metrics},
+    plan::star_metrics,
     relation::Query,
     selection::{Expr, ExprKind, call::Callee},
     sql::{
@@ -108,7 +108,7 @@ impl Input {
 
     pub(super) fn has(&self, name: &str) -> bool {
         match self.family {
-            Some(family) => has_field(family, name) || deepflow::definition(family, name).is_some(),
+            Some(family) => deepflow::is_column(family, name),
             None => self.columns.borrow().iter().any(|column| column == name),
         }
     }
