@@ -99,7 +99,13 @@ pub async fn fields<S: Store>(reader: &Reader<S>, request: FieldsRequest) -> Res
         !is_internal && short_names().all(|(short, _)| short != *name && tag_named(short) != *name)
     };
     let names = Vec::from_iter(short_names()).into_iter().chain(stored.into_iter().filter(is_offered));
-    Ok(FieldNames { fields: names.filter_map(|(name, about)| name_suggestion(name, about, scope)).collect() })
+    let fields = names.filter_map(|(name, about)| name_suggestion(name, about, scope)).collect();
+    let is_filter_only = |name: &&str| {
+        let sql = format!("SELECT {} FROM {}", scope.field(name), raw_table(scope));
+        metaflow_query::compile(&sql, &metaflow_query::Request::at(reader.now)).is_err()
+    };
+    let filter_only = short_names().map(|(name, _)| name).filter(is_filter_only).map(str::to_owned).collect();
+    Ok(FieldNames { fields, filter_only })
 }
 
 fn scope_of(scope: FilterScope) -> Scope {
@@ -183,6 +189,13 @@ mod tests {
             Vec::from_iter(found.iter().map(|term| (&*term.text, term.column, term.problem.as_deref())));
         let problem = Some("does not apply to logs");
         assert_eq!(found, [("\"a b\"", 1, None), ("code=4xx", 8, problem), ("-host=a", 17, None)]);
+    }
+
+    #[test]
+    fn spans_are_filtered_but_not_grouped_by_their_client() {
+        let found = run(fields(&reader(|_| json!([])), request(json!({ "scope": "spans" }))));
+        let is_filter_only = |name: &str| found.filter_only.iter().any(|own| own == name);
+        assert_eq!(["client", "size", "service"].map(is_filter_only), [true, true, false]);
     }
 
     #[test]

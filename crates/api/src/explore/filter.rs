@@ -79,4 +79,6 @@ pub struct FieldsRequest {
 pub struct FieldNames {
     /// The tags, and the attributes that are in use.
     pub fields: Vec<Suggestion>,
+    /// Those that rows cannot be listed or grouped by, such as the `client` of spans.
+    pub filter_only: Vec<String>,
 }
