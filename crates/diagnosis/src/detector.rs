@@ -91,8 +91,16 @@ struct Explained {
 impl Context {
     /// The time before which a service's requests are no baseline any more.
     fn accepted_since(&self, service: &str) -> u32 {
-        let own = self.acceptances.iter().filter(|it| it.services.iter().any(|name| is_named(service, name)));
-        own.map(|it| it.baseline_from).max().unwrap_or(0)
+        self.acceptances_of(service).map(|it| it.baseline_from).max().unwrap_or(0)
+    }
+
+    /// The time up to which an accepted incident has counted a service's requests.
+    fn accepted_until(&self, service: &str) -> u32 {
+        self.acceptances_of(service).map(|it| it.end).max().unwrap_or(0)
+    }
+
+    fn acceptances_of(&self, service: &str) -> impl Iterator<Item = &Acceptance> {
+        self.acceptances.iter().filter(|it| it.services.iter().any(|name| is_named(service, name)))
     }
 
     fn watched(&self) -> BTreeMap<&str, &Symptom> {
@@ -229,8 +237,9 @@ impl Detector {
         let is_due = |name: &&str| {
             let Window { since, end, .. } = nodes[*name].symptom.window;
             // Most is learned in the first minutes, as samples arrive.
+            let pause = (end.saturating_sub(since) / 3).clamp(25, 900);
             read_at(name)
-                .is_none_or(|time| end.saturating_sub(time) >= (end.saturating_sub(since) / 3).clamp(25, 900))
+                .is_none_or(|time| end.saturating_sub(time) >= pause && !nodes[*name].is_recovering())
         };
         let mut due = Vec::from_iter(candidates.iter().copied().filter(is_due));
         due.sort_by_key(|name| read_at(name));
@@ -286,9 +295,10 @@ pub(crate) fn assess(
         let trend = trends.get(name).into_iter().flatten().find_map(confirmed);
         let step = health::assess(traffic, context.objectives.availability(name), end);
         let known = watched.get(name.as_str()).copied();
-        graph
-            .symptoms
-            .extend(choose(step, trend, known, known.and_then(persisting)).map(|it| (name.clone(), it)));
+        if let Some(mut symptom) = choose(step, trend, known, known.and_then(persisting)) {
+            symptom.window.since = symptom.window.since.max(context.accepted_until(name).min(end));
+            graph.symptoms.insert(name.clone(), symptom);
+        }
     }
     for name in crashed {
         if graph.symptoms.get(name).is_none_or(|symptom| symptom.signal == Signal::Silence) {

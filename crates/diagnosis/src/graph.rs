@@ -320,6 +320,25 @@ impl Node {
         self.symptom.window.compare(self.sides.of(self.symptom.side))
     }
 
+    /// The same up to the last bad bucket. A symptom is held for a while after a recovery, whose requests
+    /// would dilute the figures that stay on record.
+    pub(crate) fn bad_comparison(&self) -> Comparison {
+        let window = Window { end: self.bad_until(), ..self.symptom.window.clone() };
+        window.compare(self.sides.of(self.symptom.side))
+    }
+
+    /// Whether its latest requests have been good.
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.sides.of(self.symptom.side).range(self.bad_until() + 1..).any(|(_, it)| it.attempts() > 0.0)
+    }
+
+    fn bad_until(&self) -> u32 {
+        let Symptom { window, reading, side, .. } = &self.symptom;
+        let last = reading.as_ref().and_then(|reading| reading.last_bad(self.sides.of(*side)));
+        let until = last.filter(|time| *time >= window.since).map(|time| time + BUCKET_SECONDS - 1);
+        until.map_or(window.end, |until| until.min(window.end))
+    }
+
     /// Whether requests take too long, as opposed to ending in quick errors.
     pub(crate) fn is_waiting(&self) -> bool {
         let comparison = self.comparison();

@@ -65,6 +65,8 @@ pub struct Acceptance {
     pub incident: String,
     pub(crate) services: Vec<String>,
     pub(crate) baseline_from: u32,
+    /// The incident's end, at which the next one of its services can start.
+    pub(crate) end: u32,
     /// That of a risk, which is not reported again while this is known.
     pub(crate) subject: String,
 }
@@ -101,8 +103,13 @@ impl Record {
             incident: self.incident.id.clone(),
             services: self.symptoms.keys().cloned().collect(),
             baseline_from: now.saturating_sub(ACCEPTED_SECONDS).max(self.incident.start + 60).min(now),
+            end: self.counted_end(),
             subject: self.memo.as_ref().map(|memo| memo.subject.clone()).unwrap_or_default(),
         }
+    }
+
+    fn counted_end(&self) -> u32 {
+        self.last_bad.min(self.counted_until)
     }
 
     /// Whether a service is failing its objective, which no acceptance changes.
@@ -243,12 +250,19 @@ impl Record {
             round.diagnosis.services.iter().find(|it| it.service == *name && it.state < State::NoData)
         };
         let unhealthy = Vec::from_iter(names.filter_map(health).take(SERVICES_MAX));
-        let (impact, until) = (&mut self.incident.impact, bucket(round.end));
+        let last_bad = |health: &&ServiceHealth| {
+            let seen = round.symptoms.get(&health.service);
+            let time = seen.and_then(|(symptom, series)| symptom.reading.as_ref()?.last_bad(series));
+            time.map_or(round.end, |time| (time + BUCKET_SECONDS).min(round.end))
+        };
+        self.last_bad = unhealthy.iter().map(last_bad).fold(self.incident.start, u32::max);
+        // Later requests belong to it only if the problem returns.
+        let until = bucket(self.last_bad).max(self.counted_until);
+        let impact = &mut self.incident.impact;
         for it in impact.iter_mut().filter(|it| unhealthy.iter().all(|health| health.service != it.service)) {
             it.end.get_or_insert(self.seen_at);
         }
         self.symptoms.clear();
-        self.last_bad = self.incident.start;
         for ServiceHealth { service, state, since, reason } in unhealthy {
             let known = impact.iter().position(|it| it.service == *service);
             let Some(at) = known.or_else(|| (impact.len() < SERVICES_MAX).then_some(impact.len())) else {
@@ -263,17 +277,11 @@ impl Record {
             }
             let it = &mut impact[at];
             (it.state, it.reason, it.end) = (*state, reason.clone(), None);
-            let Some((symptom, series)) = round.symptoms.get(service) else {
-                self.last_bad = round.end;
-                continue;
-            };
+            let Some((symptom, series)) = round.symptoms.get(service) else { continue };
             let from = if known.is_some() { self.counted_until } else { it.start };
             let counts: Counts = series.range(from.min(until)..until).map(|(_, counts)| *counts).sum();
             (it.requests, it.failed) =
                 (it.requests + counts.attempts() as u64, it.failed + counts.failures() as u64);
-            let last_bad = symptom.reading.as_ref().and_then(|reading| reading.last_bad(series));
-            self.last_bad =
-                self.last_bad.max(last_bad.map_or(round.end, |time| (time + BUCKET_SECONDS).min(round.end)));
             self.symptoms.extend(symptom.reading.is_some().then(|| (service.clone(), symptom.clone())));
         }
         impact.sort_by_key(|it| it.service != self.incident.finding.service);
@@ -304,7 +312,7 @@ pub fn advance(
     records.iter_mut().for_each(|record| record.rename(&round.renamed));
     for record in records.iter_mut().filter(|it| acceptances.iter().any(|one| one.incident == it.incident.id))
     {
-        record.incident.accepted = true;
+        (record.incident.accepted, record.last_bad) = (true, record.counted_end());
         record.close();
     }
     let mut findings = round.diagnosis.findings.clone();
@@ -392,8 +400,12 @@ pub fn diagnosis(records: &[Record], time: u32) -> Diagnosis {
     }
 }
 
-/// Converts the times in an incident's sentences from UTC to an IANA time zone.
-pub fn localize(incident: &mut Incident, zone: &str) {
+/// Words an incident for a reader: in the past if it has ended, and with its times in an IANA time zone.
+pub fn present(incident: &mut Incident, zone: Option<&str>) {
+    if incident.end.is_some() {
+        incident.finding.summary = crate::text::in_past(&incident.finding.summary);
+    }
+    let Some(zone) = zone else { return };
     crate::localize(&mut incident.finding, zone);
     incident.updates.iter_mut().for_each(|it| crate::text::localize(&mut it.summary, incident.start, zone));
 }

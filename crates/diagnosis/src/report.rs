@@ -82,7 +82,7 @@ impl<'a> Report<'a> {
             }
             (None, None) => return healthy,
         };
-        let comparison = self.nodes.get(service).map(Node::comparison).unwrap_or_default();
+        let comparison = self.nodes.get(service).map(Node::bad_comparison).unwrap_or_default();
         let since = caused.map_or(symptom.window.since, |finding| finding.since);
         let reason = figures(symptom, &comparison);
         ServiceHealth { state: symptom.state, since: Some(since), reason, ..healthy }
@@ -275,7 +275,7 @@ impl<'a> Report<'a> {
         let window = &symptom.window;
         let since =
             explanation.crashing_since.filter(|_| symptom.signal == Signal::Exit).unwrap_or(window.since);
-        let own_figures = figures(symptom, &node.comparison());
+        let own_figures = figures(symptom, &node.bad_comparison());
         let (name, state) = (plain(root), symptom.state.name());
         let opening = match caller {
             None if symptom.signal == Signal::Exit => format!("{name} is unstable"),
@@ -316,7 +316,8 @@ impl<'a> Report<'a> {
         if let Some((caller, _)) = caller {
             let own = &self.nodes[*caller];
             let link = requests_link(&term("server", caller), own.symptom.signal, &own.symptom.window);
-            evidence.push(about(caller, &figures(&own.symptom, &own.comparison()), link, symptom_chart(own)));
+            let text = figures(&own.symptom, &own.bad_comparison());
+            evidence.push(about(caller, &text, link, symptom_chart(own)));
         }
         Finding {
             summary: format!("{opening}: {}.", clauses.join("; ")),

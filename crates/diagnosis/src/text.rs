@@ -45,6 +45,15 @@ pub(crate) fn localize(sentence: &mut String, near: u32, zone: &str) {
     *sentence = Vec::from_iter(parts).join("`");
 }
 
+/// Puts a sentence's opening, which says what is wrong since when, into the past.
+pub(crate) fn in_past(sentence: &str) -> String {
+    let (opening, rest) = sentence.split_at(sentence.find(": ").unwrap_or(sentence.len()));
+    if !opening.contains(" has been ") {
+        return sentence.to_owned();
+    }
+    opening.replace(" has been ", " was ").replace(" since ", " from ").replace(" is ", " was ") + rest
+}
+
 /// A chart of these points, which are averaged if there are many. `None` if there are too few.
 pub(crate) fn chart(name: &str, unit: EvidenceUnit, points: &[(u32, f64)]) -> Option<EvidenceChart> {
     let mean = |chunk: &[(u32, f64)]| {

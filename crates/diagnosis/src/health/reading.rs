@@ -159,15 +159,19 @@ impl Reading {
         let points = Vec::from_iter(points.iter().filter(|it| self.metric.sample(it).1 > 0.0).copied());
         points.last().filter(|last| last.time + STALE_SECONDS >= end)?;
         let latest = |count: usize| &points[points.len().saturating_sub(count)..];
+        // The good points of a recovery would dilute the value that stays on record.
+        let last_bad = points.iter().rposition(|point| self.metric.value(&[*point]) >= self.threshold)?;
+        let value =
+            |count: usize| self.metric.value(&points[(last_bad + 1).saturating_sub(count)..=last_bad]);
         if self.metric == Metric::MeanLatency {
             let values = latest(points_min + 1).chunks(1).map(|point| self.metric.value(point));
             let bad = values.filter(|value| *value >= self.threshold).count();
-            return (bad >= 2).then(|| self.metric.value(latest(points_min)));
+            return (bad >= 2).then(|| value(points_min));
         }
         let is_enough = |count: &usize| self.metric.total(latest(*count)).1 * self.first >= EXPECTED_BAD;
         let looked = latest((points_min..points.len()).find(is_enough).unwrap_or(points.len()));
         let (bad, all) = self.metric.total(looked);
-        (bad >= 2.0 && bad >= self.threshold * all).then_some(bad / all)
+        (bad >= 2.0 && bad >= self.threshold * all).then(|| value(looked.len()))
     }
 
     /// Whether the endpoint was much worse than its whole service in its latest bad minutes. Otherwise it has

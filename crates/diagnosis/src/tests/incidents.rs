@@ -205,6 +205,39 @@ fn an_incident_counts_its_impact_and_answers_for_its_time() {
 }
 
 #[test]
+fn an_ended_incident_keeps_the_rate_that_it_had_and_counts_only_its_own_time() {
+    for seconds in [50_u32, 170, 540] {
+        let (mut timeline, count) = (Timeline::default(), std::cell::Cell::new(0));
+        let is_bad = |it: Request| (1_200..1_200 + seconds).contains(&((it.minute * 60.0).round() as u32));
+        let fails = |it| is_bad(it) && count.replace(count.get() + 1) % 2 == 0;
+        timeline.run(40, |_| 10.0, |it| if fails(it) { None } else { around(20.0, it) });
+        let [incident] = timeline.incidents()[..] else { panic!("{:#?}", timeline.incidents()) };
+        let mut shown = incident.clone();
+        incident::present(&mut shown, None);
+        let opening = "web was failing from 00:20 UTC because api was failing: 50% of requests fail";
+        assert!(shown.finding.summary.starts_with(opening), "{shown:#?}");
+        assert_eq!(shown.end, Some(START + 1_200 + seconds));
+        for impact in &shown.impact {
+            assert_eq!((impact.requests, impact.failed), (10 * u64::from(seconds), 5 * u64::from(seconds)));
+            assert!(impact.reason.starts_with("50% of requests fail"), "{impact:?}");
+        }
+    }
+}
+
+#[test]
+fn the_incident_after_an_acceptance_starts_where_the_accepted_one_ends() {
+    let mut timeline = Timeline::default();
+    let serve = |it: Request| if (ONSET..40.0).contains(&it.minute) { None } else { around(20.0, it) };
+    timeline.run(30, |_| 5.0, serve);
+    let acceptance = timeline.records.values().next().unwrap().acceptance(timeline.now());
+    timeline.acceptances.push(acceptance);
+    timeline.run(50, |_| 5.0, serve);
+    let [accepted, next] = timeline.incidents()[..] else { panic!("{:#?}", timeline.incidents()) };
+    assert_eq!(accepted.end, Some(next.start));
+    assert_eq!(accepted.impact[0].failed + next.impact[0].failed, 20 * 300);
+}
+
+#[test]
 fn a_problem_that_pauses_is_one_incident_and_one_that_returns_later_is_another() {
     let mut timeline = Timeline::default();
     let is_bad = |minute: f64| [20.0..22.0, 23.0..25.0, 40.0..42.0].iter().any(|it| it.contains(&minute));

@@ -106,7 +106,7 @@ fn incidents(history: &History, wanted: &Wanted) -> Result<Incidents> {
     let mut incidents = first(all, concerns, *limit, "incidents", &mut notes)?;
     for incident in &mut incidents {
         (incident.finding.evidence, incident.updates) = (vec![], vec![]);
-        timezone.iter().for_each(|zone| incident::localize(incident, zone));
+        incident::present(incident, timezone.as_deref());
     }
     incidents.sort_by_key(|it| {
         (it.end.is_some(), it.end.is_none().then_some(it.finding.state), u32::MAX - it.start)
@@ -173,7 +173,7 @@ async fn show(
         (Err(text), _) => refuse(&services, &text),
         (_, Err(response)) => response,
         (Ok(zone), Ok(mut record)) => {
-            zone.iter().for_each(|zone| incident::localize(&mut record.incident, zone));
+            incident::present(&mut record.incident, zone.as_deref());
             api::json(StatusCode::OK, &record.incident)
         }
     }
