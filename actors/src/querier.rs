@@ -95,6 +95,8 @@ pub struct Querier<S> {
     deadline: Option<Instant>,
     demand: Demand,
     workload: Workload,
+    /// See [`Options::ends_ranges_now`].
+    ends_ranges_now: bool,
     missing: MissingShards,
     /// What the results since [`Querier::recording`] are subject to.
     freshness: Arc<Mutex<Freshness>>,
@@ -126,6 +128,7 @@ impl<S: QueryBackend> Querier<S> {
             config,
             demand,
             workload: Workload::Interactive,
+            ends_ranges_now: false,
             missing: MissingShards::default(),
             freshness: Arc::default(),
             started: Instant::now(),
@@ -149,7 +152,12 @@ impl<S: QueryBackend> Querier<S> {
 
     /// A handle for one evaluation of a rule, which never waits for interactive queries.
     pub fn for_rule(&self, principal: Principal) -> Self {
-        Self { workload: Workload::Rules, ..self.admit(principal, "a rule") }
+        Self { workload: Workload::Rules, ..self.admit(principal, "a rule").ending_ranges_now() }
+    }
+
+    /// A handle whose SQL reads no rows after its `now()`, as a rule's does.
+    pub fn ending_ranges_now(self) -> Self {
+        Self { ends_ranges_now: true, ..self }
     }
 
     /// A handle whose queries record the regions that their results lack in `missing`, and their
@@ -191,9 +199,9 @@ impl<S: QueryBackend> Querier<S> {
         self.ticket.set_text(text);
         let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
         let is_distributed = self.source.is_distributed();
-        let is_rule = self.workload == Workload::Rules;
+        let ends_ranges_now = self.ends_ranges_now;
         // For a rule, the added lower bound would also cut off the rows after its evaluation time.
-        let mut look = (!is_rule).then(Look::default);
+        let mut look = (!ends_ranges_now).then(Look::default);
         let querier = &self.for_one_query();
         loop {
             let (sql, database, timezone) =
@@ -201,7 +209,7 @@ impl<S: QueryBackend> Querier<S> {
             let compile = move |store| {
                 let (database, timezone) = (database.as_deref(), timezone.as_deref());
                 let request = Request { database, now_seconds, timezone, is_distributed };
-                metaflow_query::compile_for(&sql, &request, store, Options { ends_ranges_now: is_rule, look })
+                metaflow_query::compile_for(&sql, &request, store, Options { ends_ranges_now, look })
             };
             let run = |compiled| async move {
                 let narrowed = if let Compiled::Select(it) = &compiled { it.narrowed } else { None };

@@ -212,6 +212,7 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
             group_ids = with_state;
             group_ids.extend(ctx.config().group_ids().cloned());
         }
+        ctx.alerts.deliveries.store(&ctx.fleet).await;
         runners.retain(|_, runner| !runner.is_finished());
         let uptime = started.elapsed() + Duration::from_secs(clock::lead_seconds("uptime").into());
         for id in group_ids.iter().map(String::as_str).chain([detector::ID]) {

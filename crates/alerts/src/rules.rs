@@ -26,7 +26,7 @@ const METRIC_BYTES_MAX: usize = 256;
 const TEMPLATES_MAX: usize = 64;
 /// Rows take some seconds to reach the store. A recorded value is never corrected, and SQL would take those
 /// seconds for a lull.
-const OFFSET_SECONDS_DEFAULT: u32 = 20;
+pub const OFFSET_SECONDS_DEFAULT: u32 = 20;
 const INTERVAL_SECONDS_DEFAULT: u32 = 60;
 /// The upper limit of all durations: 30 days.
 const SECONDS_MAX: u32 = 30 * 86_400;
@@ -271,7 +271,8 @@ fn check_promql(text: &str, now: u32) -> Result<(), String> {
     Ok(())
 }
 
-fn check_sql(text: &str, now: u32) -> Result<(), String> {
+/// Whether a rule can have this query.
+pub fn check_sql(text: &str, now: u32) -> Result<(), String> {
     let request = Request { database: None, now_seconds: now, timezone: None, is_distributed: false };
     let compiled = metaflow_query::compile(text, &request).map_err(|error| error.to_string())?;
     let Compiled::Select(statement) = compiled else { return Err("expected a SELECT".to_owned()) };

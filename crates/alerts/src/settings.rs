@@ -6,7 +6,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_api::alerts::{Change, Language, Receiver, Rule, RuleKind, Silence};
+use metaflow_api::alerts::{Change, Language, Receiver, ReceiverStatus, Rule, RuleKind, Silence};
 use metaflow_query::language::{Matcher, Regex};
 use serde::de::DeserializeOwned;
 
@@ -26,6 +26,8 @@ const RECEIVER_KEY: &str = "alerts/receiver/";
 /// Followed by lines with a rule's ID, a node's ID and a part. Each node writes its own, so that two nodes
 /// that both consider themselves a rule's owner cannot overwrite each other's alerts.
 const STATE_KEY: &str = "alert-state/";
+/// Followed by a receiver's name. Has the attempt with which it began to fail, or recovered.
+const DELIVERY_KEY: &str = "alert-delivery/";
 
 /// Rules in all groups, besides the built-in ones.
 const RULES_MAX: usize = 10_000;
@@ -201,8 +203,25 @@ fn recording_rules(settings: &Settings, metric: &str) -> Vec<Rule> {
 
 /// Copies the settings that are about alerting.
 pub fn copy(settings: &Settings) -> Settings {
-    let own = with_prefix(settings, CONFIG_KEY).chain(with_prefix(settings, STATE_KEY));
+    let own = [CONFIG_KEY, STATE_KEY, DELIVERY_KEY].into_iter().flat_map(|it| with_prefix(settings, it));
     own.map(|(key, body)| (key.clone(), body.clone())).collect()
+}
+
+/// The stored attempt to notify a receiver, by which a failure outlasts a restart.
+pub fn delivery(settings: &Settings, receiver: &str) -> Option<ReceiverStatus> {
+    serde_json::from_str(settings.get(&format!("{DELIVERY_KEY}{receiver}"))?).ok()
+}
+
+/// The writes for those of a node's attempts that are later than the stored ones, and ended differently.
+pub fn record_deliveries(settings: &Settings, attempts: &[ReceiverStatus]) -> Vec<(String, Option<String>)> {
+    let is_news = |attempt: &&ReceiverStatus| {
+        let stored = delivery(settings, &attempt.name).unwrap_or_default();
+        let exists = settings.contains_key(&format!("{RECEIVER_KEY}{}", attempt.name));
+        exists && attempt.attempted_at > stored.attempted_at && attempt.error != stored.error
+    };
+    let write =
+        |attempt: &ReceiverStatus| (format!("{DELIVERY_KEY}{}", attempt.name), Some(to_json(attempt)));
+    attempts.iter().filter(is_news).map(write).collect()
 }
 
 /// The ID of the rules that are evaluated together with this one. The checks of a group are apart from its
@@ -259,7 +278,11 @@ pub fn plan(settings: &Settings, change: &Change, now: u32, random: u16) -> Resu
         }
         Change::RemoveSilence { id } => remove(SILENCE_KEY, "silence", &id.to_string()),
         Change::SetReceiver(receiver) => set_receiver(settings, receiver),
-        Change::RemoveReceiver { name } => remove(RECEIVER_KEY, "receiver", name),
+        Change::RemoveReceiver { name } => {
+            let mut plan = remove(RECEIVER_KEY, "receiver", name)?;
+            plan.writes.extend(delivery(settings, name).map(|_| (format!("{DELIVERY_KEY}{name}"), None)));
+            Ok(plan)
+        }
         Change::TestReceiver { name: _ } => Ok(Plan::default()),
     }
 }

@@ -8,12 +8,42 @@ use utoipa::{IntoParams, ToSchema};
 use crate::Unresponsive;
 use crate::agents::MissingNode;
 use crate::names::named_enum;
+use crate::query::Partial;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
 pub struct AlertsRequest {
     /// Only this node's evaluations and deliveries, without alerts. Nodes request this from each other.
     pub local: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RulePreviewRequest {
+    pub sql: String,
+    pub from: u32,
+    pub to: u32,
+    pub interval_seconds: u32,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub struct RulePreview {
+    /// The evaluations, the oldest first. If all would take too long, these are the latest ones.
+    pub times: Vec<u32>,
+    pub series: Vec<PreviewSeries>,
+    /// That of the column `value`.
+    pub unit: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
+}
+
+/// The rows with the same labels.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub struct PreviewSeries {
+    pub labels: BTreeMap<String, String>,
+    /// The evaluations that returned one, and their values.
+    pub times: Vec<u32>,
+    pub values: Vec<Option<f64>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]

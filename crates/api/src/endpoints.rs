@@ -85,7 +85,7 @@ endpoints! {
     TOP: Get "/v1/top", TopRequest => TopResponse;
     /// The services with their rates, errors, latencies and callers.
     SERVICES: Get "/v1/services", PageRequest => Page<ServiceList>;
-    /// When each service had its first and its last request.
+    /// When each service had requests.
     ACTIVE_SERVICES: Get "/v1/services/active", PageRequest => Page<ActiveServices>;
     /// The calls between services, or between groups of them.
     MAP: Get "/v1/map", Both<MapParams, PageRequest> => Page<ServiceMap>;
@@ -184,6 +184,8 @@ endpoints! {
     ALERTS: Get "/v1/alerts", AlertsRequest => Alerting;
     /// Changes alerting rules, silences or receivers.
     CHANGE_ALERTS: Post "/v1/alerts", Body<alerts::Change> => alerts::ChangeResponse;
+    /// What a rule's SQL would have returned at each of its evaluations in a time range.
+    PREVIEW_RULE: Post "/v1/alerts/preview", Body<alerts::RulePreviewRequest> => alerts::RulePreview;
     /// The stored dashboards.
     DASHBOARDS: Get "/v1/dashboards", NoParams => Vec<DashboardSummary>;
     /// One dashboard with its history.

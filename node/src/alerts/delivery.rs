@@ -12,7 +12,8 @@ use std::{
     time::Duration,
 };
 
-use metaflow_alerts::settings::Config;
+use metaflow_actors::metadata::records::settings::Error as SettingsError;
+use metaflow_alerts::settings::{self, Config};
 use metaflow_api::alerts::{Receiver, ReceiverKind, ReceiverStatus};
 use metaflow_tls::{ClientFiles, HTTP_1, http};
 use reqwest::{
@@ -23,6 +24,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use super::lock;
 use crate::clock;
+use crate::cluster::fleet::Fleet;
 use crate::inspect::Inspector;
 
 /// Includes the wait for a free connection.
@@ -70,6 +72,20 @@ impl Deliveries {
 
     pub(super) fn report(&self) -> Vec<ReceiverStatus> {
         lock(&self.receivers).values().map(|(status, _)| status.clone()).collect()
+    }
+
+    /// Replicates that receivers have begun to fail, or have recovered.
+    pub(super) async fn store(&self, fleet: &Fleet) {
+        let records = fleet.dictionary.records().clone();
+        let writes = settings::record_deliveries(&records.settings().borrow(), &self.report());
+        if writes.is_empty() {
+            return;
+        }
+        let write = move || records.update_settings(|_| Ok::<_, SettingsError>(writes));
+        // The notifier reports a disk that fails, and the next call tries again.
+        if let Ok(Ok(written)) = tokio::task::spawn_blocking(write).await {
+            fleet.peers.broadcast(written).await;
+        }
     }
 
     /// The numbers of successful and failed requests.

@@ -70,6 +70,7 @@ async fn rules_notify_receivers_and_assistants_can_read() {
     check_life_cycle(&node, dir.path()).await;
     check_recording(&node, dir.path()).await;
     check_mcp(&node).await;
+    check_preview(&node).await;
     node.terminate().await;
     assert!(!std::fs::read_to_string(dir.path().join("node.log")).unwrap().contains("s3cret"));
 }
@@ -219,4 +220,22 @@ async fn check_mcp(node: &Node) {
         let text = body["result"]["content"][0]["text"].as_str().unwrap_or_default();
         assert!(body["result"]["isError"] == is_error && text.contains(expected), "{body}");
     }
+}
+
+/// Windows overlap as the rule's do, and one without rows has a result.
+async fn check_preview(node: &Node) {
+    let from = now() / 60 * 60 - 600;
+    node.deliver("/write?precision=s", format!("pulse beats=1 {}", from + 30)).await;
+    let sql = "SELECT Count(row) AS value FROM samples WHERE metric = 'pulse_beats' AND time > now() - 120";
+    let preview = async |sql: &str| {
+        let request = json!({ "sql": sql, "from": from, "to": from + 240, "interval_seconds": 60 });
+        node.push("/v1/alerts/preview", request).await
+    };
+    eventually("the preview to have the sample", async || {
+        let body: Value = serde_json::from_str(&preview(sql).await.1).unwrap();
+        if body["series"][0]["values"] == json!([0.0, 1.0, 1.0, 0.0, 0.0]) { Ok(()) } else { Err(body) }
+    })
+    .await;
+    let (status, text) = preview(&sql.replace("value", "beats")).await;
+    assert!(status == 400 && text.contains("select one number AS value"), "{status} {text}");
 }

@@ -128,3 +128,23 @@ fn a_plain_name_matches_the_alerts_of_all_services_that_share_it() {
         assert_eq!(Matchers::parse(matchers).unwrap().accept(&labels), expected, "{matchers}");
     }
 }
+
+#[test]
+fn a_failed_delivery_is_stored_until_a_later_one_succeeds() {
+    let mut settings = Settings::from([(format!("{RECEIVER_KEY}pager"), String::new())]);
+    let mut record = |name: &str, time, error: &str| {
+        let (name, error) = (name.to_owned(), error.to_owned());
+        let attempt = ReceiverStatus { name, attempted_at: Some(time), error, ..ReceiverStatus::default() };
+        let writes = record_deliveries(&settings, &[attempt]);
+        settings.extend(writes.iter().filter_map(|(key, body)| Some((key.clone(), body.clone()?))));
+        (writes.len(), delivery(&settings, "pager").map(|it| it.error))
+    };
+    let refused = || Some("refused".to_owned());
+    assert_eq!([record("pager", 1, ""), record("removed", 2, "refused")], [(0, None), (0, None)]);
+    assert_eq!(
+        [record("pager", 3, "refused"), record("pager", 4, "refused")],
+        [(1, refused()), (0, refused())]
+    );
+    assert_eq!(record("pager", 5, ""), (1, Some(String::new())));
+    assert_eq!(record("pager", 4, "refused"), (0, Some(String::new())), "another node's earlier attempt");
+}

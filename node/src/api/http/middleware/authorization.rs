@@ -198,7 +198,7 @@ const ADMIN_READS: [&str; 6] = [
 ];
 
 /// Paths that need another scope than the general rules give them.
-const EXCEPTIONS: [(Method, &str, Option<Scope>); 17] = [
+const EXCEPTIONS: [(Method, &str, Option<Scope>); 18] = [
     (Method::GET, oidc::START_PATH, None),
     (Method::GET, oidc::CALLBACK_PATH, None),
     (Method::GET, v1::SESSION.path, None),
@@ -211,6 +211,7 @@ const EXCEPTIONS: [(Method, &str, Option<Scope>); 17] = [
     (Method::POST, v1::ACCEPT_INCIDENT.path, Some(Scope::Edit)),
     (Method::POST, v1::CHANGE_OBJECTIVES.path, Some(Scope::Edit)),
     (Method::POST, v1::PREVIEW_OBJECTIVE.path, Some(Scope::Read)),
+    (Method::POST, v1::PREVIEW_RULE.path, Some(Scope::Read)),
     (Method::POST, CA_PATH, None),
     (Method::POST, RENEW_PATH, None),
     (Method::POST, join_path(authority::Role::Agent), Some(Scope::JoinAgent)),
@@ -332,7 +333,11 @@ impl Denied {
 }
 
 pub(crate) fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
-    let scope = scope.name();
+    let scope = match scope {
+        Scope::Read => "read, edit or admin",
+        Scope::Edit => "edit or admin",
+        other => other.name(),
+    };
     let (status, name, text) = match refusal {
         AuthError::NoToken => (
             StatusCode::UNAUTHORIZED,

@@ -3,6 +3,7 @@
 //! The configuration and the alerts come from this node's copy of the settings. Only each rule's owner knows
 //! how its last evaluation went, so all nodes are queried for that.
 
+mod preview;
 mod source;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -65,6 +66,7 @@ pub(crate) fn routes() -> Router<Services> {
     Router::new()
         .route(v1::ALERTS.path, get(show))
         .route(v1::CHANGE_ALERTS.path, post(change).layer(DefaultBodyLimit::max(CHANGE_BYTES_MAX)))
+        .route(v1::PREVIEW_RULE.path, post(preview::serve))
 }
 
 async fn show(
@@ -154,7 +156,8 @@ fn combine(settings: &Settings, reports: &[(String, Alerting)], now: u32) -> Ale
         }
     });
     let receivers = config.routes.iter().map(|route| &route.receiver).map(|receiver| {
-        let attempts = reports.iter().flat_map(|(_, report)| &report.receivers);
+        let stored = settings::delivery(settings, &receiver.name);
+        let attempts = stored.iter().chain(reports.iter().flat_map(|(_, report)| &report.receivers));
         let latest = attempts.filter(|it| it.name == receiver.name).max_by_key(|it| it.attempted_at);
         let (name, kind, matchers) = (receiver.name.clone(), receiver.kind, receiver.matchers.clone());
         ReceiverStatus { name, kind, matchers, ..latest.cloned().unwrap_or_default() }

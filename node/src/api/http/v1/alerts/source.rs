@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
-use metaflow_actors::querier::Querier;
+use metaflow_actors::querier::{self, Querier};
 use metaflow_actors::store::{Store, regions::MissingShards};
 use metaflow_alerts::results::{RESULTS_MAX, sample};
 use metaflow_alerts::rules::VALUE_COLUMN;
@@ -69,28 +69,42 @@ impl Source for Services {
     ) -> Result<(Vec<Series>, Caveats), String> {
         let missing = MissingShards::default();
         let querier = self.querier.require()?.for_rule(principal).recording(&missing);
-        let request = Request::at(time);
-        let (query, limit) = without_default_limit(query, &request);
-        let mut rows = querier.query::<Vec<Value>>(&query, &request).await.map_err(|it| it.to_string())?;
-        let mut samples = vec![];
-        while let Some(row) = rows.next().await.map_err(|error| error.to_string())? {
-            let mut labels: BTreeMap<_, _> =
-                rows.columns.iter().map(|it| it.name.clone()).zip(row.into_iter().map(text)).collect();
-            let value = match labels.remove(VALUE_COLUMN).unwrap_or_default() {
-                null if null.is_empty() => f64::NAN,
-                text => text.parse().map_err(|_| format!("the column {VALUE_COLUMN} is not a number"))?,
-            };
-            samples.push(sample(labels.iter().map(|(name, value)| (name.as_str(), value.as_str())), value));
-            if samples.len() >= limit {
-                return Err(format!("the query has {limit} results or more; aggregate or filter them"));
-            }
-        }
+        let (samples, _) = sql_samples(&querier, query, time).await.map_err(|error| error.to_string())?;
         Ok((samples, caveats(self, &missing, querier.freshness())))
     }
 
     fn querier(&self) -> Result<Querier<Store>, String> {
         Ok(self.querier.require()?.clone())
     }
+}
+
+/// The results of a rule's SQL at a time, and the unit of their values.
+pub(super) async fn sql_samples(
+    querier: &Querier<Store>,
+    query: &str,
+    time: u32,
+) -> Result<(Vec<Series>, String), querier::Error> {
+    let refused = |text: String| querier::Error::from(metaflow_query::Error::new(text));
+    let request = Request::at(time);
+    let (query, limit) = without_default_limit(query, &request);
+    let mut rows = querier.query::<Vec<Value>>(&query, &request).await?;
+    let mut samples = vec![];
+    while let Some(row) = rows.next().await? {
+        let mut labels: BTreeMap<_, _> =
+            rows.columns.iter().map(|it| it.name.clone()).zip(row.into_iter().map(text)).collect();
+        let value = match labels.remove(VALUE_COLUMN).unwrap_or_default() {
+            null if null.is_empty() => f64::NAN,
+            text => {
+                text.parse().map_err(|_| refused(format!("the column {VALUE_COLUMN} is not a number")))?
+            }
+        };
+        samples.push(sample(labels.iter().map(|(name, value)| (name.as_str(), value.as_str())), value));
+        if samples.len() >= limit {
+            return Err(refused(format!("the query has {limit} results or more; aggregate or filter them")));
+        }
+    }
+    let column = rows.columns.iter().find(|column| column.name == VALUE_COLUMN);
+    Ok((samples, column.map(|column| column.unit.clone()).unwrap_or_default()))
 }
 
 /// Also returns the number of rows at which a result may be cut off.
