@@ -78,9 +78,8 @@ pub struct ActiveServices {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct ActiveService {
     pub name: String,
-    /// The start of the minute with its first request, in Unix seconds.
-    pub first_minute: u32,
-    pub last_minute: u32,
+    /// When it had requests, the oldest first. The resolution is a minute, or more in long ranges.
+    pub periods: Vec<crate::incidents::Period>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize, IntoParams)]

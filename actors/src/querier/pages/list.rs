@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 
+use metaflow_api::incidents::Period;
 use metaflow_api::services::{ActiveService, ActiveServices, Page, ServiceList, ServiceSummary};
+use metaflow_query::ROWS_MAX;
 
 use super::{Error, LATEST_SECONDS, Pages, QueryBackend, keys, limit_note};
 use crate::querier::cells::{Breakdown, CLIENT, Cell, Cells, Measure, SERVER};
@@ -11,6 +13,7 @@ const SERVICES_MAX: usize = 5_000;
 const KEPT: &str = "5,000 busiest services";
 const SPARKLINES_MAX: usize = 300;
 const SPARKLINE_POINTS: u32 = 30;
+const ACTIVITY_POINTS: usize = 360;
 const CALLERS_NAMED: usize = 3;
 const CALLS_MAX: usize = 200_000;
 /// Up to this many services are named in a query for their callers, which then skips the others' rows.
@@ -57,12 +60,22 @@ impl<S: QueryBackend> Pages<S> {
     pub async fn active_services(self) -> Result<Page<ActiveServices>, Error> {
         let breakdown = self.breakdown(&[SERVER], Measure::Requests, SERVICES_MAX);
         let Cells { cells, plan } = self.reader.cells(&breakdown).await?;
-        let service = |Cell { keys, figures, .. }: &Cell| ActiveService {
-            name: keys.concat(),
-            first_minute: figures.first / 60 * 60,
-            last_minute: figures.last / 60 * 60,
-        };
-        let services = cells.iter().filter(|cell| cell.figures.requests > 0).map(service).collect();
+        let mut steps = self.breakdown(&[SERVER], Measure::Requests, ROWS_MAX as usize);
+        let points = (CALLS_MAX / cells.len().max(1)).min(ACTIVITY_POINTS) as u32;
+        let step = self.period.fleet_step(points).max(60);
+        steps.step = Some(step);
+        let mut periods: HashMap<String, Vec<Period>> = HashMap::new();
+        for Cell { time, keys, figures } in self.reader.cells(&steps).await?.cells {
+            if figures.requests == 0 {
+                continue;
+            }
+            let to = (time + step).min(plan.coverage.seconds.end).max(time);
+            let own = periods.entry(keys.concat()).or_default();
+            let from = own.pop_if(|last| last.to >= time).map_or(time, |last| last.from);
+            own.push(Period { from, to });
+        }
+        let service = |name: String| Some(ActiveService { periods: periods.remove(&name)?, name });
+        let services = cells.iter().map(|cell| cell.keys.concat()).filter_map(service).collect();
         Ok(self.page(ActiveServices { services }, plan, limit_note(&cells, SERVICES_MAX, KEPT)))
     }
 
