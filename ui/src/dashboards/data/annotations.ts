@@ -37,7 +37,7 @@ export const eventsFor = ({ id }: Panel, all: Annotated[]) =>
 /** A positive value is an event, and consecutive ones are one. */
 function periodsOf({ times, values }: TimeSeries, step: number, isValueTime: boolean) {
   const found = values.flatMap((value, at) =>
-    value !== null && value > 0 ? (isValueTime ? value / 1_000 : times[at]!) : [],
+    value !== null && value > 0 ? (isValueTime ? value / 1_000 : (times[at] ?? [])) : [],
   );
   const periods: { from: number; to: number }[] = [];
   for (const time of found.sort((a, b) => a - b)) {
@@ -50,12 +50,12 @@ function periodsOf({ times, values }: TimeSeries, step: number, isValueTime: boo
 
 /** The first time starts an event, a second one ends it, and the strings describe it. */
 function eventsOfTable({ columns, rows }: Table): ChartEvent[] {
-  const [start, end] = [...columns.keys()].filter((at) => columns[at]!.kind === "time");
+  const [start, end] = [...columns.keys()].filter((at) => columns[at]?.kind === "time");
   if (start === undefined) return [];
   return rows.map((row) => ({
     from: Number(row[start]),
     to: Number(row[end ?? start] ?? row[start]),
-    text: row.filter((value, at) => value && columns[at]!.kind === "string").join(" · "),
+    text: row.filter((value, at) => value && columns[at]?.kind === "string").join(" · "),
   }));
 }
 
@@ -66,7 +66,7 @@ export async function runAnnotation(
 ): Promise<Annotated> {
   const { name = "", datasource, titleFormat, textFormat, tagKeys, useValueForTime, filter } = annotation;
   const panel = { type: "timeseries", datasource, targets: [targetOf(annotation)] };
-  const { step, language } = requestsOf(panel, context)[0]!;
+  const { step = 0, language } = requestsOf(panel, context)[0] ?? {};
   const { series, lines, tables, notes } = await runPanel(panel, context, signal);
   const describe = (labels: Record<string, string>, line = "") => {
     const tags = `${tagKeys ?? ""}`.split(",").map((key) => key.trim() && `{{${key}}}`);
@@ -85,7 +85,8 @@ export async function runAnnotation(
     to: time,
     text: describe(labels, text),
   }));
-  const found = language === "sql" ? eventsOfTable(tables[0]!) : [...series.flatMap(ofSeries), ...ofLines];
+  const found =
+    language === "sql" ? tables.flatMap(eventsOfTable) : [...series.flatMap(ofSeries), ...ofLines];
   const color = lineColor(annotation.iconColor);
   const events = found
     .filter(({ from, to }) => to >= context.range.from && from <= context.range.to)

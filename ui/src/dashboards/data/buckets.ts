@@ -15,9 +15,10 @@ export function withOwnCounts(series: TimeSeries[]): TimeSeries[] {
     inBucketOrder(buckets).map((bucket, index, sorted) => {
       const lower = sorted[index - 1];
       const below = new Map(lower?.times.map((time, at) => [time, lower.values[at]]));
-      const values = bucket.values.map(
-        (value, at) => value && Math.max(value - (below.get(bucket.times[at]!) ?? 0), 0),
-      );
+      const values = bucket.times.map((time, at) => {
+        const value = bucket.values[at] ?? null;
+        return value && Math.max(value - (below.get(time) ?? 0), 0);
+      });
       return { ...bucket, values };
     }),
   );

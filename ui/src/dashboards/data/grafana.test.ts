@@ -1,6 +1,6 @@
 /** What Grafana would show for the same model and data. */
 
-import { beforeEach, expect, test, vi } from "vitest";
+import { assert, beforeEach, expect, test, vi } from "vitest";
 
 import { open } from "../../shared/api/client";
 import { eventsFor, runAnnotation } from "./annotations";
@@ -13,7 +13,9 @@ import { timelinesOf } from "./states";
 import { bindAll } from "./variables";
 
 vi.mock("../../shared/api/client", () => ({ ApiError: Error, open: vi.fn() }));
-beforeEach(() => void vi.mocked(open).mockReset());
+beforeEach(() => {
+  vi.mocked(open).mockReset();
+});
 
 const context = { range: { from: 0, to: 3_600 }, now: 3_600, bindings: new Map() as Bindings };
 const respond = (resultType: string, result: unknown[]) =>
@@ -38,10 +40,8 @@ test("a second unit gets an axis on the right", () => {
     seriesOverrides: [{ alias: "b", yaxis: 2 }],
   };
   for (const panel of [{ fieldConfig: { defaults: { unit: "bytes" }, overrides } }, legacy]) {
-    const axes = linesOf(panel, dataOf({ a: [1], b: [1], c: [1] }), new Map()).series.map(
-      ({ axis }) => axis!,
-    );
-    expect(axes.map(({ side, format }) => `${side} ${format(75)}`)).toEqual([
+    const axes = linesOf(panel, dataOf({ a: [1], b: [1], c: [1] }), new Map()).series.map(({ axis }) => axis);
+    expect(axes.map((axis) => `${axis?.side} ${axis?.format(75)}`)).toEqual([
       "left 75 B",
       "right 75 %",
       "left 75 B",
@@ -112,12 +112,14 @@ test("rows and panels are repeated, and push the others down", async () => {
     { title: "$host", gridPos: { y: 5, w: 24, h: 4 } },
   ];
   const [, eu, us, ...more] = repeated({ title: "", panels }, bindings);
-  expect([inTitle("$env", eu!.bindings), more]).toEqual(["eu", []]);
-  const places = packed([...us!.panels.keys()]);
+  assert(eu && us);
+  const scopeOf = (panel: Panel = {}) => us.panels.get(panel) ?? new Map();
+  expect([inTitle("$env", eu.bindings), more]).toEqual(["eu", []]);
+  const places = packed([...us.panels.keys()]);
   expect(
-    places.map(({ panel, x, y, w }) => `${inTitle(panel.title!, us!.panels.get(panel)!)} ${x},${y} ${w}`),
+    places.map(({ panel, x, y, w }) => `${inTitle(panel.title ?? "", scopeOf(panel))} ${x},${y} ${w}`),
   ).toEqual(["us a.1 0,0 12", "us b 12,0 12", "us c 0,4 12", "All 0,8 24"]);
-  expect(inQuery('up{a="$host", b=~"$host"}', "promql", us!.panels.get(places[0]!.panel)!)).toBe(
+  expect(inQuery('up{a="$host", b=~"$host"}', "promql", scopeOf(places[0]?.panel))).toBe(
     String.raw`up{a="a.1", b=~"a\\.1"}`,
   );
 });
@@ -144,7 +146,7 @@ test("a timeline merges values by mappings and thresholds, and leaves gaps empty
   const thresholds = { steps: [{ color: "green" }, { color: "red", value: 80 }] };
   const panel = { fieldConfig: { defaults: { mappings, thresholds } } };
   const [timeline] = timelinesOf(panel, dataOf({ a: [0, 5, 7, null, 9, 90] }), new Map(), context.range);
-  expect(timeline!.states.map(({ from, to, text, color }) => `${from}-${to} ${text} ${color}`)).toEqual([
+  expect(timeline?.states.map(({ from, to, text, color }) => `${from}-${to} ${text} ${color}`)).toEqual([
     "0-60 off --series-1",
     "60-180 < 80 --good",
     "240-300 < 80 --good",

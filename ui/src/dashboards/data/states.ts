@@ -37,30 +37,37 @@ function stateOf(value: Value, config: FieldConfig, bounds: Bounds): { text: str
   const usesThresholds = (config.color?.mode ?? "thresholds") === "thresholds";
   const own = usesThresholds ? config : { ...config, thresholds: undefined };
   const [shown, steps] = [display(value, own, bounds), thresholdsOf(own, bounds)];
-  if (typeof value !== "number" || steps.length < 2 || mappingOf(value, config)?.text) return shown;
-  const least = steps.findLast((step) => value >= step.value)!.value;
+  const [, first] = steps;
+  if (typeof value !== "number" || !first || mappingOf(value, config)?.text) return shown;
+  const reached = steps.slice(1).findLast((step) => value >= step.value);
   const format = formatOf(config);
-  return { ...shown, text: least === -Infinity ? `< ${format(steps[1]!.value)}` : `≥ ${format(least)}` };
+  return { ...shown, text: reached ? `≥ ${format(reached.value)}` : `< ${format(first.value)}` };
 }
 
 export function timelinesOf(panel: Panel, data: PanelData, bindings: Bindings, range: Range): Timeline[] {
   const sources: Source[] = [...data.series, ...data.tables.flatMap((table) => sourcesOf(table, range.to))];
   const numbers = data.series.flatMap(({ values }) => values);
   const palette = new Map<string, string>();
+  const colorOf = (text: string) => {
+    const color = palette.get(text) ?? seriesColor(palette.size);
+    palette.set(text, color);
+    return color;
+  };
   const timelines = withNames(panel, sources).map((source) => {
     const { times, values } = source;
     const config = configOf(panel, source, bindings);
     const bounds = boundsOf(config, numbers);
-    const end = source.end ?? (times.length > 1 ? 2 * times.at(-1)! - times.at(-2)! : range.to);
+    const [latest, previous] = [times.at(-1) ?? 0, times.at(-2)];
+    const end = source.end ?? (previous === undefined ? range.to : 2 * latest - previous);
     const states: State[] = [];
-    for (const [at, value] of config.custom?.hideFrom?.viz ? [] : values.entries()) {
+    for (const [at, from] of config.custom?.hideFrom?.viz ? [] : times.entries()) {
+      const value = values[at] ?? null;
       // Time without data has no state, unless the dashboard names one.
       if (value === null && !mappingOf(value, config)) continue;
-      const { text, color } = stateOf(value, config, bounds);
-      if (!color && !palette.has(text)) palette.set(text, seriesColor(palette.size));
-      const [from, to, last] = [times[at]!, times[at + 1] ?? end, states.at(-1)];
+      const { text, color = colorOf(text) } = stateOf(value, config, bounds);
+      const [to, last] = [times[at + 1] ?? end, states.at(-1)];
       if (last?.text === text && last.to === from && panel.options?.mergeValues !== false) last.to = to;
-      else states.push({ from, to, text, color: color ?? palette.get(text)! });
+      else states.push({ from, to, text, color });
     }
     return { name: config.displayName, states };
   });

@@ -29,7 +29,7 @@
   <div role="alert">
     Not saved: the dashboard has been {others.length ? "changed" : "deleted"} since you started.
     {#each others as other (other.version)}
-      <a href={view.link(dashboardPath(draft.model.uid!), { version: other.version })}>
+      <a href={view.link(dashboardPath(draft.model.uid ?? ""), { version: other.version })}>
         Show the version {other.version}, by {describe(other)}
       </a>
     {/each}

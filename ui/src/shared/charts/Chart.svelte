@@ -8,6 +8,8 @@
   export interface ChartOptions {
     /** An ID from units.ts, such as "µs", "percentunit" or "decbytes". */
     unit?: string;
+    /** Replaces the unit's format. */
+    format?: (value: number | null) => string;
     /** In pixels. "fill" takes what the legend leaves of a flex column. */
     height?: number | "fill";
     /** Overrides the page's time range and disables drag-to-zoom. */
@@ -72,7 +74,7 @@
 
   const isDark = new MediaQuery("(prefers-color-scheme: dark)");
   const ownAxis = $derived<Axis>({
-    format: formatIn(props.unit),
+    format: props.format ?? formatIn(props.unit),
     min: props.min,
     max: props.max,
   });
