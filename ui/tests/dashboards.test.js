@@ -329,9 +329,9 @@ test("an alert is created from a chart, with a preview, and edited", async () =>
 test("an alert is created from a chart of SQL", async () => {
   await open("/service/cart");
   await fromMenu("Latency", "Create alert");
-  await page.getByLabel("Threshold").fill("200000");
+  await page.getByLabel("Threshold").fill("200");
   await page.getByLabel(/^For/).selectOption("0 s");
-  await page.getByText("200 ms", { exact: true }).waitFor();
+  await page.getByLabel("Threshold in ms").waitFor();
   await page.getByText("Would have fired once").waitFor();
   await button("Save").click();
   await link("Edit the rule Latency").waitFor();

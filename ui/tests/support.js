@@ -33,11 +33,12 @@ export async function waitFor(condition, seconds = 60) {
 }
 
 /** Starts an empty node (METAFLOW_PROGRAM) on free ports. `stop` removes its data. */
-export async function startNode() {
+export async function startNode({ tokensFile } = {}) {
   const directory = await mkdtemp(join(tmpdir(), "metaflow-page-"));
   const [http, grpc, gossip] = await freePorts(3);
   const listen = (part, port) => `[${part}]\nlisten = "127.0.0.1:${port}"\n`;
-  const settings = [listen("http", http), listen("grpc", grpc), listen("cluster", gossip)];
+  const login = tokensFile ? `tokens_file = "${tokensFile}"\n` : "";
+  const settings = [listen("http", http) + login, listen("grpc", grpc), listen("cluster", gossip)];
   await writeFile(join(directory, "node.toml"), [`data_dir = "${directory}/data"`, ...settings].join("\n"));
   const url = `http://127.0.0.1:${http}`;
   let child;

@@ -5,6 +5,7 @@
   import type { Schema } from "../shared/api/types";
   import Health from "../shared/controls/Health.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
+  import Sentence from "../shared/controls/Sentence.svelte";
   import { dateTime } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -12,6 +13,10 @@
   import { clock } from "../shared/state/clock.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
   import { view } from "../shared/state/view.svelte";
+  import AlertLinks from "./AlertLinks.svelte";
+  import type { Rule } from "./alerts";
+
+  let { rules }: { rules: Rule[] } = $props();
 
   const DAYS = [1, 7, 30, 365];
 
@@ -47,13 +52,13 @@
                   <b>{rule}</b>
                   {state === "firing" ? "fired" : "resolved"}
                   <span class="quiet">{dateTime(time, preferences.zone)}</span>
-                  {#if labels.incident}<a
-                      href={view.link(`/incidents/${encodeURIComponent(labels.incident)}`)}
-                    >
-                      Incident
-                    </a>{/if}
+                  <AlertLinks
+                    rule={rules.find(({ name }) => name === rule)}
+                    incident={labels.incident}
+                    {time}
+                  />
                 </p>
-                {#if summary}<p>{summary}</p>{/if}
+                {#if summary}<p><Sentence text={summary} /></p>{/if}
                 <p class="quiet">
                   {Object.entries(labels)
                     .map((pair) => pair.join("="))

@@ -1,13 +1,16 @@
 <!-- The firing, pending and recently resolved alerts, and whatever keeps alerts from reaching people. -->
 <script lang="ts">
+  import { session } from "../shared/api/session.svelte";
   import Health from "../shared/controls/Health.svelte";
+  import Sentence from "../shared/controls/Sentence.svelte";
   import { dateTime, longDuration } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import { clock } from "../shared/state/clock.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
   import { serviceLink, view } from "../shared/state/view.svelte";
-  import { matchersFor, ranked, since, type Alerting } from "./alerts";
+  import AlertLinks from "./AlertLinks.svelte";
+  import { matchersFor, ranked, runbook, since, type Alerting } from "./alerts";
   import SilenceDialog from "./SilenceDialog.svelte";
 
   let { data }: { data: Alerting } = $props();
@@ -47,7 +50,8 @@
   </p>
 {:else if !data.receivers.length}
   <p class="quiet">
-    Nobody is notified of alerts. <a href={view.link("/alerts/notifications")}>Add a receiver</a>
+    Nobody is notified of alerts.
+    {#if session.may("admin")}<a href={view.link("/alerts/notifications")}>Add a receiver</a>{/if}
   </p>
 {/if}
 
@@ -58,19 +62,28 @@
       <ul>
         {#each some.slice(0, shown) as { rule, alert } (rule.id + JSON.stringify(alert.labels))}
           {const { alertname: _, ...labels } = $derived(alert.labels)}
+          {const advice = $derived(runbook(alert.annotations))}
           {const age = $derived(longDuration(clock.now() - since(alert)))}
           <li>
             <Health state={STATES[state]} words={state} />
             <div class="text">
-              <p><b>{alert.annotations.summary || rule.name}</b></p>
-              {#if alert.annotations.description}<p>{alert.annotations.description}</p>{/if}
+              <p><b><Sentence text={alert.annotations.summary || rule.name} /></b></p>
+              {#if alert.annotations.description}<p><Sentence text={alert.annotations.description} /></p>{/if}
+              {#if advice}
+                <p>
+                  Runbook: {#if advice.href}<a href={advice.href} target="_blank" rel="noreferrer">
+                      {advice.text}
+                    </a>{:else}{advice.text}{/if}
+                </p>
+              {/if}
               <p class="quiet">
-                <a href={view.link("/alerts/rules", { rule: rule.name })}>{rule.name}</a> ·
+                <a href={view.link("/alerts/rules", { rule: rule.name })}>Rule {rule.name}</a> ·
                 <span title={dateTime(since(alert), preferences.zone)}>
                   {state === "resolved" ? `${age} ago` : `for ${age}`}
                 </span>
                 {#if state === "pending"}of {longDuration(rule.for_seconds)}{/if}
                 {#if !alert.annotations.summary}· value {alert.value}{/if}
+                <AlertLinks {rule} incident={labels.incident} time={alert.fired_at ?? alert.active_at} />
               </p>
               <p class="labels">
                 {#each Object.entries(labels) as [name, value] (name)}

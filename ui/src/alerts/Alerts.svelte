@@ -36,7 +36,7 @@
       {#if view.subject === "rules"}
         <RuleList rules={data.rules} />
       {:else if view.subject === "history"}
-        <AlertHistory />
+        <AlertHistory rules={data.rules} />
       {:else if view.subject === "notifications"}
         <Notifications {data} />
       {:else}

@@ -1,5 +1,6 @@
 <!-- The receivers of notifications, and the silences that hold notifications back. -->
 <script lang="ts">
+  import type { Schema } from "../shared/api/types";
   import { dateTime } from "../shared/format";
   import Panel from "../shared/page/Panel.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
@@ -11,6 +12,10 @@
 
   const KINDS: Record<string, string> = { webhook: "Webhook", alertmanager: "Alertmanager" };
   const time = (seconds: number) => dateTime(seconds, preferences.zone);
+  function replaced(change: Schema["AlertChange"]): string {
+    const name = "set_receiver" in change && change.set_receiver.name;
+    return data.receivers.some((it) => it.name === name) ? `the receiver ${name}` : "";
+  }
   const matching = (id: number) =>
     data.rules.flatMap(({ alerts }) => alerts).filter((it) => it.silenced_by === id && !it.resolved_at)
       .length;
@@ -38,6 +43,7 @@
         <ChangeDialog
           name="Remove"
           title="Remove the receiver {name}"
+          needs="admin"
           change={() => ({ remove_receiver: { name } })}
         />
       </li>
@@ -47,6 +53,8 @@
     <ChangeDialog
       name="Add receiver"
       title="Add or replace a receiver"
+      needs="admin"
+      {replaced}
       change={(field) => ({
         set_receiver: {
           name: field("name"),

@@ -1,11 +1,12 @@
 <!-- The rules by file and group, with their health, and a form for rule files. -->
 <script lang="ts">
+  import { session } from "../shared/api/session.svelte";
   import Health from "../shared/controls/Health.svelte";
   import { clockTime, longDuration } from "../shared/format";
   import Panel from "../shared/page/Panel.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
   import { view } from "../shared/state/view.svelte";
-  import type { Rule } from "./alerts";
+  import { hasChart, replacedGroups, type Rule } from "./alerts";
   import ChangeDialog from "./ChangeDialog.svelte";
 
   let { rules }: { rules: Rule[] } = $props();
@@ -50,12 +51,13 @@
 <div class="actions">
   {#if chosen || view.get("health")}
     <a href={view.link("/alerts/rules")}>Show all rules</a>
-  {:else}
+  {:else if session.may("editor")}
     <a class="button" href={view.link("/rule")}>New rule</a>
     <ChangeDialog
       name="Apply rule file"
       title="Create or replace groups of rules"
       change={(field) => ({ apply_rules: { yaml: field("yaml"), file: field("file") } })}
+      replaced={replacedGroups}
       showsResult
     >
       <label>
@@ -102,8 +104,9 @@
               title="{verb} the rule {rule.name}"
               change={() => ({ enable_builtin: { name: rule.name, enabled: isOff } })}
             />
-          {:else if rule.kind === "alerting" && rule.language !== "check"}
-            <a href={view.link("/rule", { id: rule.id })} aria-label="Edit the rule {rule.name}">Edit</a>
+          {:else if hasChart(rule)}
+            {const verb = $derived(session.may("editor") ? "Edit" : "Show")}
+            <a href={view.link("/rule", { id: rule.id })} aria-label="{verb} the rule {rule.name}">{verb}</a>
           {/if}
         </li>
       {/each}

@@ -1,6 +1,6 @@
 import { expect, test, vi } from "vitest";
 
-import { matchersFor, ranked, type Alert, type Rule } from "./alerts";
+import { matchersFor, ranked, runbook, type Alert, type Rule } from "./alerts";
 
 vi.mock("../shared/api/client", () => ({}));
 
@@ -21,4 +21,10 @@ test("firing alerts come first, the critical ones before the silenced ones", () 
   ];
   const order = ranked([{ alerts } as Rule]).map(({ alert }) => alert.value);
   expect(order).toEqual(["critical", "new", "old", "silenced", "pending", "resolved"]);
+});
+
+test("only a runbook on the web becomes a link", () => {
+  expect(runbook({ runbook_url: "https://wiki.example/a" })?.href).toBe("https://wiki.example/a");
+  expect(runbook({ runbook: "javascript:alert(1)" })).toEqual({ text: "javascript:alert(1)" });
+  expect(runbook({ summary: "https://wiki.example/a" })).toBeUndefined();
 });

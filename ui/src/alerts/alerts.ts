@@ -1,6 +1,6 @@
 /** Alerting rules, alerts, silences and receivers, as /v1/alerts returns them. Times are in Unix seconds. */
 
-import { get } from "../shared/api/client";
+import { get, post } from "../shared/api/client";
 import type { Schema } from "../shared/api/types";
 
 type Labels = Record<string, string>;
@@ -12,6 +12,25 @@ export type Alerting = Schema["Alerting"] & { notes: string[] };
 export async function alerting(signal: AbortSignal): Promise<Alerting> {
   const body = await get<Schema["Alerting"]>("/v1/alerts", signal);
   return { ...body, notes: body.missing.map(({ name }) => `node ${name} did not report on its rules`) };
+}
+
+/** The groups that a rule file would replace or remove. */
+export async function replacedGroups(change: Schema["AlertChange"]): Promise<string> {
+  if (!("apply_rules" in change)) return "";
+  const trial = { apply_rules: { ...change.apply_rules, dry_run: true } };
+  const { summary } = await post<Schema["AlertChangeResponse"]>("/v1/alerts", trial);
+  return summary
+    .flatMap((line) => /^(.*) with \d+ rules?: (?:replaced|removed)/.exec(line)?.[1] ?? [])
+    .join(", ");
+}
+
+/** Whether the rule's page, with its chart, can show it. */
+export const hasChart = ({ kind, language }: Rule) => kind === "alerting" && language !== "check";
+
+/** The annotation that says what to do. It is a link only if it is a web address. */
+export function runbook(annotations: Labels): { text: string; href?: string } | undefined {
+  const [, text] = Object.entries(annotations).find(([name]) => /^runbook([_-]?url)?$/i.test(name)) ?? [];
+  return text ? { text, href: /^https?:\/\/\S+$/i.test(text.trim()) ? text.trim() : undefined } : undefined;
 }
 
 /** When an alert entered its state. */

@@ -54,6 +54,9 @@
         </div>
       {/each}
     </nav>
+    {#if session.status?.who}
+      <p class="who quiet">{session.status.who.replace(/^user:/, "")} · {session.status.role}</p>
+    {/if}
     <div class="foot">
       <button
         aria-label="Theme: {preferences.theme}"
@@ -87,6 +90,11 @@
     display: grid;
     gap: 10px;
     padding: 14px 10px 6px;
+  }
+  .who {
+    padding: 6px 18px 0;
+    font-size: 12.5px;
+    overflow-wrap: anywhere;
   }
   .brand {
     display: flex;

@@ -17,10 +17,14 @@ export interface Sender {
 
 export const isLoopback = (address: string) => /^(\w+:\/\/)?(127\.|\[::1\]|localhost\b)/.test(address);
 
-function agent({ url, grpc }: Node): Sender {
+function agent({ url, grpc, needsToken }: Node): Sender {
   const install = {
     text: "Install the package from the release on the host to observe, as root. For RPMs, use dnf.",
     code: "apt install ./metaflow-agent_*_amd64.deb",
+  };
+  const token = {
+    text: "Create a token on a node, and copy the file to /etc/metaflow/ on that host, readable only by root.",
+    code: "(umask 077 && metaflow ctl token create --name agents --scope agent > agent.token)",
   };
   const point = {
     text: [
@@ -28,15 +32,16 @@ function agent({ url, grpc }: Node): Sender {
       "Name the node in /etc/metaflow/agent.toml, with [tls] if it uses that.",
       "Then run systemctl restart metaflow-agent.",
     ].join(" "),
-    code: `servers = ["${grpc}"]`,
+    code: `servers = ["${grpc}"]${needsToken ? '\ntoken_file = "/etc/metaflow/agent.token"' : ""}`,
   };
   const join = {
     text: "In a cluster from metaflow init, instead create a token on a node, and join on the host.",
-    code: `metaflow ctl token create --name agents --scope join-agent --expires-in 1h
+    code: `metaflow ctl token create --name join --scope join-agent --expires-in 1h
 metaflow-agent join ${grpc.replace(/:\d+$/, "")} --token TOKEN`,
   };
   const canJoin = !isLoopback(grpc) && url.startsWith("https:");
-  return { name: "Agent", manual: "install.md", steps: [install, point, ...(canJoin ? [join] : [])] };
+  const steps = [install, ...(needsToken ? [token] : []), point, ...(canJoin ? [join] : [])];
+  return { name: "Agent", manual: "install.md", steps };
 }
 
 export function senders(node: Node): Sender[] {

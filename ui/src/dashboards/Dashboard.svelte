@@ -3,6 +3,7 @@
   import { untrack } from "svelte";
 
   import { createResource } from "../shared/api/resource.svelte";
+  import { session } from "../shared/api/session.svelte";
   import type { Schema } from "../shared/api/types";
   import FormDialog from "../shared/controls/FormDialog.svelte";
   import { download } from "../shared/csv";
@@ -68,7 +69,8 @@
       )}
       <Frame {model}>
         {#snippet controls()}
-          {#if isSettled && !drafts.has(uid)}<button class="roomy" onclick={() => edit(loaded)}>
+          {#if isSettled && !drafts.has(uid) && session.may("editor")}
+            <button class="roomy" onclick={() => edit(loaded)}>
               {stored ? "Edit" : "Edit a copy"}
             </button>{/if}
         {/snippet}

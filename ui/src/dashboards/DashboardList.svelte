@@ -2,6 +2,7 @@
 <script lang="ts">
   import { ApiError } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
+  import { session } from "../shared/api/session.svelte";
   import FormDialog from "../shared/controls/FormDialog.svelte";
   import { ask } from "../shared/controls/question";
   import SearchBox from "../shared/controls/SearchBox.svelte";
@@ -52,7 +53,9 @@
       <label>JSON file <input type="file" name="file" accept=".json,application/json" /></label>
       <label>Or its text <textarea class="code" name="json" rows="8" spellcheck="false"></textarea></label>
     </FormDialog>
-    <a class="button" href={view.link(`/dashboards/${NEW}`)}>New dashboard</a>
+    {#if session.may("editor")}
+      <a class="button" href={view.link(`/dashboards/${NEW}`)}>New dashboard</a>
+    {/if}
   {/snippet}
 </Heading>
 

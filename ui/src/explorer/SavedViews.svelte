@@ -2,6 +2,7 @@
 <script lang="ts">
   import { get, post, type ApiError } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
+  import { session } from "../shared/api/session.svelte";
   import type { ResponseOf, Schema } from "../shared/api/types";
   import Dropdown from "../shared/controls/Dropdown.svelte";
   import { ask } from "../shared/controls/question";
@@ -66,24 +67,28 @@
         <p>
           <a href="{BASE}/{page}?{new URLSearchParams(query)}" onclick={() => (open = false)}>{name}</a>
           {#if versionsOf(name).length > 1}<small class="warn">conflicting edit by {saved_by}</small>{/if}
-          <button class="plain" aria-label="Delete {name}" onclick={() => remove(name)}>✕</button>
+          {#if session.may("editor")}
+            <button class="plain" aria-label="Delete {name}" onclick={() => remove(name)}>✕</button>
+          {/if}
         </p>
       {:else}
         <span class="quiet">No saved views yet</span>
       {/each}
     {/snippet}
   </ResourceView>
-  <form onsubmit={(event) => (event.preventDefault(), save(name.trim()))}>
-    <input aria-label="Name of the view" placeholder="Name for this view" required bind:value={name} />
-    <button class="main">{versionsOf(name.trim()).length ? "Replace" : "Save"}</button>
-  </form>
+  {#if session.may("editor")}
+    <form onsubmit={(event) => (event.preventDefault(), save(name.trim()))}>
+      <input aria-label="Name of the view" placeholder="Name for this view" required bind:value={name} />
+      <button class="main">{versionsOf(name.trim()).length ? "Replace" : "Save"}</button>
+    </form>
+  {/if}
   {#if failure}
     <span class="bad" role="alert">{failure.message}</span>
     {#if failure.status === 409 && named(name.trim()).length}
       <span class="quiet">The list has the other version now.</span>
       <button onclick={saveCopy}>Save as a copy</button>
     {/if}
-  {:else if !("last" in view.time)}
+  {:else if !("last" in view.time) && session.may("editor")}
     <span class="quiet">It will keep this fixed time range.</span>
   {/if}
 </Dropdown>

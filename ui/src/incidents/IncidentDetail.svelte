@@ -7,6 +7,7 @@
   import Chart from "../shared/charts/Chart.svelte";
   import FormDialog from "../shared/controls/FormDialog.svelte";
   import Health from "../shared/controls/Health.svelte";
+  import Sentence from "../shared/controls/Sentence.svelte";
   import Table from "../shared/controls/Table.svelte";
   import { amount, dateTime, duration, longDuration, percent } from "../shared/format";
   import Heading from "../shared/page/Heading.svelte";
@@ -18,7 +19,6 @@
   import { timeParameters } from "../shared/state/url";
   import { view } from "../shared/state/view.svelte";
   import { incident, incidentLink, status, type Incident } from "./incidents";
-  import Sentence from "./Sentence.svelte";
 
   let { id }: { id: string } = $props();
 

@@ -2,11 +2,11 @@
 <script lang="ts">
   import { CONDITIONS } from "../shared/api/conditions";
   import Health from "../shared/controls/Health.svelte";
+  import Sentence from "../shared/controls/Sentence.svelte";
   import { amount, dateTime, longDuration } from "../shared/format";
   import { clock } from "../shared/state/clock.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
   import { incidentLink, status, type Incident } from "./incidents";
-  import Sentence from "./Sentence.svelte";
 
   let { incidents }: { incidents: Incident[] } = $props();
 </script>

@@ -16,8 +16,6 @@
   import Unchecked from "./Unchecked.svelte";
 
   const LISTED_MAX = 5;
-  /** A minute, and the time until its last requests count. */
-  const ROW_SECONDS = 75;
 
   const found = createResource(async (signal) => {
     const { time, filter } = view;
@@ -26,16 +24,14 @@
       activeServices(time, filter, signal),
       incidents(range, signal),
     ]);
-    const active = new Map(
-      services.services.map(({ name, first_minute, last_minute }) => [
-        name,
-        { from: first_minute, to: last_minute + ROW_SECONDS },
-      ]),
-    );
+    const active = new Map(services.services.map(({ name, periods }) => [name, periods]));
     const rows = histories(active, all, range, Boolean(filter));
     const shown = new Set(rows.flatMap(({ episodes }) => episodes.map(({ incident }) => incident)));
     const listed = all.incidents.filter((incident) => shown.has(incident));
-    return { range, rows, listed, unchecked: all.unchecked, notes: [...services.notes, ...all.notes] };
+    // Before the first request, as before the installation, there was nothing to check.
+    const first = Math.min(...services.services.map(({ periods }) => periods[0]?.from ?? Infinity));
+    const unchecked = all.unchecked.filter(({ to }) => to > first);
+    return { range, rows, listed, unchecked, notes: [...services.notes, ...all.notes] };
   });
 
   const at = (seconds: number) => dateTime(seconds, preferences.zone);
@@ -77,7 +73,9 @@
               <th scope="row"><a href={serviceLink(service)}>{service || "(unknown)"}</a></th>
               <td class="history">
                 <div class="strip">
-                  {#if active}<i class="fine" style:left={left(active)} style:width={width(active)}></i>{/if}
+                  {#each active as period (period.from)}
+                    <i class="fine" style:left={left(period)} style:width={width(period)}></i>
+                  {/each}
                   {#each unchecked as period (period.from)}
                     <i class="unchecked" style:left={left(period)} style:width={width(period)}></i>
                   {/each}
@@ -114,6 +112,7 @@
             <span><i class="fine"></i>healthy</span>
             <span><i class="errors"></i>slow, behind or at risk</span>
             <span><i class="failing"></i>failing or down</span>
+            <span><i class="idle"></i>no requests</span>
             <span><i class="unchecked"></i>not checked</span>
             <span><i class="deployment"></i>deployment</span>
           </p>
@@ -154,6 +153,10 @@
   .strip a {
     min-width: 4px;
     max-width: 100%;
+  }
+  .strip,
+  .idle {
+    box-shadow: inset 0 0 0 1px var(--line);
   }
   .fine {
     background: color-mix(in srgb, var(--good) 22%, var(--surface));

@@ -18,7 +18,7 @@ test("services are ranked by their latest condition, and overlapping incidents c
     ...{ deployments: [], unchecked: [], notes: [] },
   };
   const range = { from: 100, to: 200 };
-  const active = new Map(["cache", "db", "web"].map((name) => [name, range]));
+  const active = new Map(["cache", "db", "web"].map((name) => [name, [range]]));
   const rows = (isFiltered: boolean) =>
     histories(active, all, range, isFiltered).map((it) => [it.service, it.latest, it.unhealthy]);
   expect(rows(false)).toEqual([

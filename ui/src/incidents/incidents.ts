@@ -21,8 +21,8 @@ export interface Episode extends Range {
 /** A row of the overview. */
 export interface History {
   service: string;
-  /** From its first request in the range to its last. Absent if it had none. */
-  active?: Range;
+  /** When it had requests. */
+  active: Range[];
   /** The worst last, so that it is drawn on top. */
   episodes: Episode[];
   deployments: Schema["Deployment"][];
@@ -60,7 +60,7 @@ export const activeServices = (time: Time, filter: string, signal: AbortSignal) 
  * incidents.
  */
 export function histories(
-  active: Map<string, Range>,
+  active: Map<string, Range[]>,
   all: Incidents,
   range: Range,
   isFiltered: boolean,
@@ -80,7 +80,7 @@ export function histories(
     const own = (byService.get(service) ?? []).toSorted((a, b) => severity(b.state) - severity(a.state));
     return {
       service,
-      active: active.get(service),
+      active: active.get(service) ?? [],
       episodes: own,
       deployments: deployed.get(service) ?? [],
       unhealthy: covered(own) / Math.max(range.to - range.from, 1),

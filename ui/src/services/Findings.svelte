@@ -1,7 +1,7 @@
 <!-- The causes of the current problems, each in one sentence with links to the evidence. -->
 <script lang="ts">
   import { incidentLink } from "../incidents/incidents";
-  import Sentence from "../incidents/Sentence.svelte";
+  import Sentence from "../shared/controls/Sentence.svelte";
   import { CONDITIONS } from "../shared/api/conditions";
   import type { Finding } from "../shared/api/diagnosis";
   import { BASE } from "../shared/state/base";

@@ -5,9 +5,9 @@
   import { ApiError, post } from "../../shared/api/client";
   import { unitOf } from "../../shared/api/prometheus";
   import { createResource } from "../../shared/api/resource.svelte";
+  import { session } from "../../shared/api/session.svelte";
   import ChartPanel from "../../shared/charts/ChartPanel.svelte";
   import { LANGUAGES } from "../../shared/charts/query";
-  import { formatIn } from "../../shared/charts/units";
   import FormDialog from "../../shared/controls/FormDialog.svelte";
   import { dateTime, longDuration } from "../../shared/format";
   import ResourceView from "../../shared/page/ResourceView.svelte";
@@ -15,8 +15,17 @@
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { alerting, type Rule } from "../alerts";
-  import { preview } from "./preview";
-  import { conditionOf, fileOf, OPERATORS, ruleSql, textOf, type Condition } from "./rules";
+  import { alertsOf, preview, previewed } from "./preview";
+  import {
+    conditionOf,
+    fileOf,
+    freeGroup,
+    OPERATORS,
+    ruleSql,
+    textOf,
+    typedUnit,
+    type Condition,
+  } from "./rules";
 
   let props: { original?: Rule } = $props();
 
@@ -56,16 +65,23 @@
     operator: isComplete ? condition.operator : "",
     threshold: condition.threshold ?? 0,
   } as Condition);
+  /** As text, so that an equal condition starts no new preview. */
+  const asked = $derived(JSON.stringify(previewed(complete)));
   const found = createResource(
-    async (signal) =>
-      complete.query.trim()
-        ? preview(complete, timing, clock.range(view.time), clock.now(), signal)
-        : undefined,
+    async (signal) => {
+      const wanted = JSON.parse(asked) as Condition;
+      if (!wanted.query.trim()) return undefined;
+      return preview(wanted, timing, clock.range(view.time), clock.now(), signal);
+    },
     { live: false },
   );
   const unit = $derived(
     (condition.query === query && view.get("unit")) || found.data?.unit || unitOf(condition.query),
   );
+
+  const typed = $derived(typedUnit(unit));
+  const scaled = (value: number | null, factor: number) =>
+    value === null ? null : Number((value * factor).toPrecision(15));
 
   const withEntry = (entries: Record<string, string> = {}, key: string, value: string) =>
     Object.fromEntries(
@@ -77,14 +93,16 @@
   /** The API replaces whole files, so this sends the other rules of the file back as they are now. */
   async function write(isRemoved: boolean) {
     const { rules } = await alerting(new AbortController().signal);
-    const { file = "", group = name } = original ?? {};
+    const unfiled = rules.filter((it) => !it.file);
+    const taken = unfiled.map((it) => it.group);
+    const { file = "", group = freeGroup(name, taken) } = original ?? {};
     const others = rules.filter((it) => it.file === file && (file || it.group === group));
     const current = others.find(({ id }) => id === original?.id);
-    if (original ? !current || definition(current) !== definition(original) : others.length) {
-      throw new ApiError(
-        original ? "Somebody has changed this rule: reload the page" : `A group named ${name} exists`,
-        "",
-      );
+    if (original && (!current || definition(current) !== definition(original))) {
+      throw new ApiError("Somebody has changed this rule", "Reload the page.");
+    }
+    if (!isRemoved && name !== original?.name && unfiled.some((it) => it.name === name)) {
+      throw new ApiError(`A rule named ${name} exists`, "Choose another name.");
     }
     // Without an offset, a rule that becomes SQL would take the rows that are on their way for a lull.
     const keepsOffset = current && (current.offset_seconds > 0 || current.language === condition.language);
@@ -97,6 +115,11 @@
       labels: withEntry(current?.labels, "severity", severity),
       annotations: withEntry(current?.annotations, "summary", summary),
     };
+    if (!isRemoved) {
+      // Without the threshold, an error is about the text that the user typed.
+      const bare = fileOf([{ ...rule, query: condition.query }]);
+      await post("/v1/alerts", { apply_rules: { yaml: bare, file: "", dry_run: true } });
+    }
     const all = current
       ? others.map((it) => (it === current ? rule : it)).filter((it) => !isRemoved || it !== rule)
       : [rule];
@@ -116,7 +139,7 @@
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       // The position is in a file that the user has not seen.
-      failure = `${error.message.replace(/^line \d+, column \d+: /, "")}. ${error.advice}`;
+      failure = `${error.message.replace(/^line \d+, column \d+: /, "").replace(`rule ${name}: `, "")}. ${error.advice}`;
     } finally {
       isSaving = false;
     }
@@ -141,6 +164,9 @@
           spellcheck="false"
           value={condition.query}
           onchange={({ currentTarget }) => (condition.query = currentTarget.value)}></textarea>
+        {#if condition.language === "sql"}
+          <span class="quiet">Name the number <code>AS value</code>. The other columns become labels.</span>
+        {/if}
       </label>
       <div class="line">
         <label>
@@ -153,12 +179,16 @@
         </label>
         {#if condition.operator}
           <label>
-            <span>
-              Threshold {#if isComplete && unit !== "short"}<span class="quiet">
-                  {formatIn(unit)(condition.threshold)}
-                </span>{/if}
-            </span>
-            <input type="number" step="any" required bind:value={condition.threshold} />
+            Threshold {typed.name && `in ${typed.name}`}
+            <input
+              type="number"
+              step="any"
+              required
+              bind:value={
+                () => scaled(condition.threshold, 1 / typed.size),
+                (value) => (condition.threshold = scaled(value, typed.size))
+              }
+            />
           </label>
         {/if}
         <label>
@@ -189,7 +219,7 @@
         </p>{/if}
       {#if failure}<p class="bad" role="alert">{failure}</p>{/if}
       <p>
-        <button class="main" disabled={isSaving}>Save</button>
+        {#if session.may("editor")}<button class="main" disabled={isSaving}>Save</button>{/if}
         <a class="button" href={view.link("/alerts/rules")}>Cancel</a>
       </p>
     </form>
@@ -203,7 +233,7 @@
   <div>
     <ResourceView of={found}>
       {#snippet children(result)}
-        {const alerts = $derived(result?.alerts)}
+        {const alerts = $derived(result && alertsOf(result, complete, timing, clock.range(view.time).from))}
         {#if alerts && !found.failure}
           <ChartPanel
             title="Preview"

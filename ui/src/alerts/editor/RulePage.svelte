@@ -1,6 +1,7 @@
 <!-- Creates an alerting rule, perhaps from a chart's query, or edits the one whose `id` is in the URL. -->
 <script lang="ts">
   import { createResource } from "../../shared/api/resource.svelte";
+  import { session } from "../../shared/api/session.svelte";
   import Heading from "../../shared/page/Heading.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { view } from "../../shared/state/view.svelte";
@@ -14,7 +15,7 @@
   );
 </script>
 
-<Heading title={id ? "Edit rule" : "New alerting rule"} />
+<Heading title={!session.may("editor") ? "Rule" : id ? "Edit rule" : "New alerting rule"} />
 <ResourceView of={found}>
   {#snippet children(rule)}
     {#if id && !rule}

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { conditionOf, firing, previewSql, ruleSql, textOf } from "./rules";
+import { conditionOf, firing, freeGroup, ruleSql, textOf } from "./rules";
 
 test.each([
   ['rate(a{b=">"}[5m]) / 2 > 0.5', 'rate(a{b=">"}[5m]) / 2', ">"],
@@ -19,21 +19,16 @@ test("a threshold applies to the whole query", () =>
     "(\na or b\n) > 1",
   ));
 
-test("a chart's SQL becomes a rule that has a preview", () => {
+test("a chart's SQL becomes a rule", () => {
   const rule = ruleSql(`SELECT $__timeGroup AS t, host AS h, Percentile(rrt, 0.95) AS p95, Avg(rrt)
 FROM application WHERE $__timeFilter AND endpoint = 'a, GROUP BY b' GROUP BY t, h ORDER BY t`);
   const where = "AND endpoint = 'a, GROUP BY b' GROUP BY";
   const select = "host AS h, Percentile(rrt, 0.95) AS value";
   expect(rule).toBe(`SELECT ${select}\nFROM application WHERE time > now() - 300 ${where} h`);
-  const from = `FROM application WHERE $__timeFilter ${where}`;
-  expect(previewSql(rule)).toEqual({
-    sql: `SELECT $__timeGroup AS window_start, ${select} ${from} window_start, h LIMIT 200000`,
-    windowSeconds: 300,
-  });
-  for (const other of [`${rule} LIMIT 3`, `SELECT * FROM (${rule})`, rule.replace("300", "300 * 2")]) {
-    expect(previewSql(other)).toBeUndefined();
-  }
 });
+
+test("a new rule gets a group that no renamed rule has kept", () =>
+  expect([freeGroup("A", ["B"]), freeGroup("A", ["A", "A-2"])]).toEqual(["A", "A-3"]));
 
 test.each([
   [0, 0, [1, 2, 3, 6, 7, 7]],
@@ -43,7 +38,10 @@ test.each([
   "with for %d and keep_firing_for %d, an alert fires in %o",
   (for_seconds, keep_firing_seconds, expected) => {
     const values = [null, 1, null, 1, 1, 1, null, 1];
-    const ranges = firing([...values.keys()], values, { for_seconds, keep_firing_seconds });
+    const ranges = firing([...values.keys()], (at) => values[at] !== null, {
+      for_seconds,
+      keep_firing_seconds,
+    });
     expect(ranges.flatMap(({ from, to }) => [from, to])).toEqual(expected);
   },
 );

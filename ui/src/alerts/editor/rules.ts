@@ -1,7 +1,7 @@
 /** Converts between a rule and its form, and works out when it would have fired. */
 
 import type { Schema } from "../../shared/api/types";
-import type { Range, Values } from "../../shared/charts/lines";
+import type { Range } from "../../shared/charts/lines";
 import { SQL_OPAQUE } from "../../shared/charts/query";
 
 type Rule = Schema["AlertRule"];
@@ -72,10 +72,8 @@ function clauses(sql: string) {
     topLevel(sql).replace(/ /g, (_, at: number) => (/\s/.test(sql[at]!) ? " " : "_")),
   )?.indices;
   if (!places || sql.match(/\bSELECT\b/gi)?.length !== 1) return undefined;
-  const [, columns = "", from = "", keys = "", having = "", rest = ""] = places.map(
-    (place) => place && sql.slice(...place),
-  );
-  return { columns: split(columns), from: from.trim(), keys: keys ? split(keys) : [], having, rest };
+  const [, columns = "", from = "", keys = ""] = places.map((place) => place && sql.slice(...place));
+  return { columns: split(columns), from: from.trim(), keys: keys ? split(keys) : [] };
 }
 
 /** Turns a chart's SQL into that of a rule: its first drawn metric over the last minutes, by its tags. */
@@ -99,32 +97,42 @@ export function ruleSql(sql: string, omitted: string[] = []): string {
   return `SELECT ${select}\n${from}${keys.length ? ` GROUP BY ${keys.join(", ")}` : ""}`;
 }
 
-/** A rule's SQL for each of its windows in a time range; undefined unless it is one simple SELECT. */
-export function previewSql(sql: string): { sql: string; windowSeconds: number } | undefined {
-  const parts = clauses(sql);
-  const [window, seconds] = /\btime >=? now\(\) - (\d+)(?=\s*(?:$|[a-z)]))/i.exec(parts?.from ?? "") ?? [];
-  const isSimple = sql.match(/\bnow\(\)/gi)?.length === 1 && !parts?.rest && !parts?.keys.some(Number);
-  if (!parts || !window || !isSimple || !Number(seconds)) return undefined;
-  const from = parts.from.replace(window, () => "$__timeFilter");
-  const keys = ["window_start", ...parts.keys].join(", ");
-  const columns = ["$__timeGroup AS window_start", ...parts.columns].join(", ");
-  const text = `SELECT ${columns} ${from} GROUP BY ${keys}${parts.having}`;
-  return { sql: `${text} LIMIT 200000`, windowSeconds: Number(seconds) };
+/** The unit in which a threshold is typed, and how many of the query's units that is. */
+export function typedUnit(unit: string): { name: string; size: number } {
+  const known: Record<string, [string, number]> = {
+    percentunit: ["%", 0.01],
+    percent: ["%", 1],
+    ns: ["ms", 1e6],
+    µs: ["ms", 1_000],
+    ms: ["ms", 1],
+    s: ["seconds", 1],
+    bytes: ["bytes", 1],
+    decbytes: ["bytes", 1],
+  };
+  const [name, size] = Object.hasOwn(known, unit) ? known[unit]! : ["", 1];
+  return { name, size };
 }
 
-/** When an alert fires. `values` are null at the evaluations that do not return it. */
+/** A group for a new rule. A renamed rule keeps the group that had its old name. */
+export function freeGroup(name: string, taken: string[]): string {
+  let group = name;
+  for (let number = 2; taken.includes(group); number++) group = `${name}-${number}`;
+  return group;
+}
+
+/** When an alert fires, given the evaluations that return it. */
 export function firing(
   times: number[],
-  values: Values,
+  isReturned: (time: number) => boolean,
   rule: Pick<Rule, "for_seconds" | "keep_firing_seconds">,
 ): Range[] {
   const ranges: Range[] = [];
   let activeAt: number | undefined;
   let missingAt: number | undefined;
   let open: Range | undefined;
-  for (const [at, time] of times.entries()) {
+  for (const time of times) {
     if (open) open.to = time;
-    if (values[at] !== null) {
+    if (isReturned(time)) {
       [activeAt, missingAt] = [activeAt ?? time, undefined];
       if (!open && time - activeAt >= rule.for_seconds) ranges.push((open = { from: time, to: time }));
     } else if (!open || time - (missingAt ??= time) >= rule.keep_firing_seconds) {

@@ -11,6 +11,7 @@
   import { found as find, stateOf, type Agent } from "../cluster";
   import { describeLoss } from "./losses";
   import MissingNodes from "./MissingNodes.svelte";
+  import SilentAdvice from "./SilentAdvice.svelte";
 
   let { name }: { name: string } = $props();
   const found = createResource((signal) => find(name, signal));
@@ -18,6 +19,7 @@
   /** Omits empty and unknown values. */
   function facts(agent: Agent): [string, string][] {
     const labels = Object.entries(agent.labels).map(([name, value]) => `${name}=${value}`);
+    const isSilent = agent.status === "silent";
     const all: [string, string][] = [
       [
         "Last seen",
@@ -25,9 +27,9 @@
           ? "not since the node started"
           : `${longDuration(agent.silent_seconds)} ago`,
       ],
-      ["Connected to", agent.node],
-      ["CPU", `${agent.cpu_percent} % of one core`],
-      ["Memory", bytes(agent.memory_bytes)],
+      [isSilent ? "Last connected to" : "Connected to", agent.node],
+      ["CPU", isSilent ? "" : `${agent.cpu_percent} % of one core`],
+      ["Memory", isSilent ? "" : bytes(agent.memory_bytes)],
       ["Unsent data", bytes(agent.spool_bytes)],
       ["Processes", amount(agent.processes)],
       ["Listening sockets", amount(agent.listeners)],
@@ -47,6 +49,7 @@
   {#snippet children({ agents, missing })}
     <MissingNodes {missing} />
     {#each agents as agent (agent.agent_id)}
+      {#if agent.status === "silent"}<SilentAdvice id={agent.agent_id} />{/if}
       <Panel>
         <div class="head">
           <h2><Health state={stateOf(agent.status)} words={agent.status} /> {agent.host}</h2>

@@ -13,6 +13,7 @@
   import { view } from "../../shared/state/view.svelte";
   import { agents, PAGE_AGENTS, stateOf, type Agent } from "../cluster";
   import MissingNodes from "./MissingNodes.svelte";
+  import SilentAdvice from "./SilentAdvice.svelte";
 
   const STATUSES: [string, string][] = [
     ["", "Any status"],
@@ -104,6 +105,7 @@
 <ResourceView of={found}>
   {#snippet children({ agents, missing, warnings, counts })}
     <MissingNodes {missing} />
+    {#if agents.some(({ status }) => status === "silent")}<SilentAdvice />{/if}
     {#each warnings as warning (warning)}
       <p class="warning" role="alert">{warning}</p>
     {/each}
@@ -129,8 +131,8 @@
               {agent.config_state} <span class="quiet">{agent.config}</span>
             </td>
             <td class="roomy">{agent.node}</td>
-            <td class="number">{agent.cpu_percent} %</td>
-            <td class="number roomy">{bytes(agent.memory_bytes)}</td>
+            <td class="number">{agent.status === "silent" ? DASH : `${agent.cpu_percent} %`}</td>
+            <td class="number roomy">{agent.status === "silent" ? DASH : bytes(agent.memory_bytes)}</td>
             <td class="number roomy">{bytes(agent.spool_bytes)}</td>
             <td class={["number", { bad: agent.lost_rows > 0 }]}>{amount(agent.lost_rows)}</td>
             <td class="number roomy">

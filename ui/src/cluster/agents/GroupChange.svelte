@@ -1,6 +1,7 @@
 <!-- Button that changes an agent group after a dry run and confirmation. -->
 <script lang="ts">
   import { ApiError, post } from "../../shared/api/client";
+  import { session } from "../../shared/api/session.svelte";
   import type { Schema } from "../../shared/api/types";
   import { clock } from "../../shared/state/clock.svelte";
 
@@ -39,7 +40,7 @@
   }
 </script>
 
-<button onclick={open}>{name}</button>
+{#if session.may("admin")}<button onclick={open}>{name}</button>{/if}
 <dialog bind:this={dialog} aria-label={name}>
   <h2>{name}</h2>
   {#if plan}

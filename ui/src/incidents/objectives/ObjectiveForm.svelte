@@ -3,8 +3,10 @@
   import { post, query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import { text } from "../../shared/api/rows";
+  import { session } from "../../shared/api/session.svelte";
   import type { Schema } from "../../shared/api/types";
   import Chart from "../../shared/charts/Chart.svelte";
+  import { ask } from "../../shared/controls/question";
   import { quoted } from "../../shared/filter/filter";
   import { longDuration } from "../../shared/format";
   import Heading from "../../shared/page/Heading.svelte";
@@ -59,6 +61,11 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
     const [target = 0, window_days = 0] = saved.split(" ").map(Number);
     void change({ replace: { old: saved ? { ...objective, target, window_days } : null, new: objective } });
   }
+  async function remove() {
+    const removed = objective;
+    if (await ask(`Remove this objective of ${removed.service}?`, "Remove"))
+      await change({ remove: removed });
+  }
   const field = (name: string, usual = "") => ({
     name,
     value: view.get(name) || usual,
@@ -106,8 +113,10 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
       </label>
       <label>Days <input {...field("days", "30")} type="number" min="1" max="90" required /></label>
       <div class="actions">
-        <button class="main">Save</button>
-        {#if exists}<button type="button" onclick={() => change({ remove: objective })}>Remove</button>{/if}
+        {#if session.may("editor")}
+          <button class="main">Save</button>
+          {#if exists}<button type="button" onclick={remove}>Remove</button>{/if}
+        {/if}
         <a href={view.link("/slos")}>Cancel</a>
       </div>
       {#if failure}<p class="bad" role="alert">{failure}</p>{/if}

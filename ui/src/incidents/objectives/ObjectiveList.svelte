@@ -2,6 +2,7 @@
 <script lang="ts">
   import { get } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
+  import { session } from "../../shared/api/session.svelte";
   import type { Schema } from "../../shared/api/types";
   import Table from "../../shared/controls/Table.svelte";
   import { amount, DASH, duration } from "../../shared/format";
@@ -41,13 +42,17 @@
   <td class={["number", "roomy", { bad: (rate ?? 0) >= BURN_RATE_ALERT }]}>{rate?.toFixed(1) ?? DASH}</td>
 {/snippet}
 
-<Heading title="SLOs"><a class="button" href={view.link("/slos/edit")}>New objective</a></Heading>
+<Heading title="SLOs">
+  {#if session.may("editor")}<a class="button" href={view.link("/slos/edit")}>New objective</a>{/if}
+</Heading>
 <ResourceView of={found}>
   {#snippet children(data)}
     <p class="quiet default">
       By default, {inPercent(data.default.target)} % of every service's requests must succeed, over {data
         .default.window_days} days.
-      <a href={`${editLink(data.default, true)}&default=true`}>Change the default</a>
+      {#if session.may("editor")}
+        <a href={`${editLink(data.default, true)}&default=true`}>Change the default</a>
+      {/if}
     </p>
     <Panel>
       {#if data.objectives.length}

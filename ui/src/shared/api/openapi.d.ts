@@ -1592,14 +1592,13 @@ export interface components {
             id: string;
         };
         ActiveService: {
-            /**
-             * Format: int32
-             * @description The start of the minute with its first request, in Unix seconds.
-             */
-            first_minute: number;
-            /** Format: int32 */
-            last_minute: number;
             name: string;
+            periods: components["schemas"]["Period"][];
+        };
+        RulePreview: {
+            times: number[];
+            series: { labels: { [key: string]: string }; times: number[]; values: (number | null)[] }[];
+            unit: string;
         };
         AddStore: {
             /** @description The server's shard. Default: that of the responding node. */
@@ -2778,6 +2777,8 @@ export interface components {
             field: string;
             has_more: boolean;
             sql: string;
+            /** @description The name in a filter that selects exactly the rows of a value. */
+            tag: string;
             /** @description The 20 most frequent. */
             values: components["schemas"]["FacetValue"][];
         };
@@ -3902,6 +3903,8 @@ export interface components {
             logs_from?: number;
             /** Format: int32 */
             logs_to?: number;
+            /** @description The service that the observation belongs to. */
+            service?: string;
             /** @description Also looks for log records with this trace ID, from and until these Unix seconds. */
             trace_id?: string;
         };
@@ -3978,6 +3981,7 @@ export interface components {
         Occurrence: {
             host: string;
             message: string;
+            span_id: string;
             stack: string;
             /**
              * Format: int64
@@ -6865,6 +6869,8 @@ export interface operations {
                     "application/json": {
                         /** @description The tags, and the attributes that are in use. */
                         fields: components["schemas"]["Suggestion"][];
+                        /** @description Those that rows cannot be listed or grouped by, such as the `client` of spans. */
+                        filter_only: string[];
                     } & components["schemas"]["Caveats"];
                 };
             };
@@ -6903,6 +6909,8 @@ export interface operations {
                         groups: components["schemas"]["RowGroup"][];
                         has_more: boolean;
                         sql: string;
+                        /** @description For each of the `fields`, the name in a filter that selects exactly the rows of a value. */
+                        tags: string[];
                     } & components["schemas"]["Caveats"];
                 };
             };
@@ -7009,6 +7017,8 @@ export interface operations {
                 content: {
                     "application/json": {
                         has_logs: boolean;
+                        /** @description Whether any of those log records is the `service`'s. */
+                        has_own_logs: boolean;
                         /** @description Those that a trace does not include, such as `pod_1` and `user_agent`. */
                         tags: {
                             [key: string]: string;
@@ -7163,6 +7173,11 @@ export interface operations {
                     "application/json": {
                         /** @description The busiest 1,000. */
                         rows: components["schemas"]["Profiled"][];
+                        /**
+                         * Format: int32
+                         * @description How much of the range has samples of any process. The averages are over this time.
+                         */
+                        seconds: number;
                         sql: string;
                     } & components["schemas"]["Caveats"];
                 };
@@ -7349,7 +7364,7 @@ export interface operations {
                     "application/json": {
                         /** @description The terms that this language has no equivalent of. */
                         omitted: string[];
-                        /** @description Its filter in LogQL for logs, and otherwise in TraceQL. */
+                        /** @description Its selection, apart from times, in LogQL for logs, and otherwise in TraceQL. */
                         query: string;
                         sql: string;
                     } & components["schemas"]["Caveats"];

@@ -2,6 +2,7 @@
 <script lang="ts">
   import type { Snippet } from "svelte";
 
+  import { session } from "../api/session.svelte";
   import { csv, download } from "../csv";
   import { clock } from "../state/clock.svelte";
   import { view } from "../state/view.svelte";
@@ -73,7 +74,7 @@
           Explore {queries.length > 1 ? `query ${at + 1}` : `in ${LANGUAGES[query.language]}`}
         </a>
       {/each}
-      {#if first}
+      {#if first && session.may("editor")}
         {const source = $derived({ ...parametersOf(first), title, unit })}
         {const model = $derived(panel && { model: JSON.stringify(panel()) })}
         <a href={view.link("/panel", model ?? { ...source, title: first.title ?? title })}>
