@@ -639,6 +639,8 @@ test("the table and map stay usable with 2,000 services", async () => {
   await page.getByText("100 of 2000").waitFor();
   await page.getByRole("searchbox").fill("service-1");
   await link("Map").click();
+  await page.getByText("Showing the top 40 of 2000 services").waitFor();
+  await link("Show up to 150").click();
   await page.getByText("Showing the top 150 of 2000 services").waitFor();
   const map = await page.getByRole("group", { name: "Service map" }).boundingBox();
   assert.ok(map.height < 1_200, `${map.height} pixels high`);
@@ -656,10 +658,9 @@ test("keyboard shortcuts work, except while typing", async () => {
   assert.match(page.url(), /\/map/);
 });
 
-test("an invalid filter shows an error", async () => {
+test("an invalid term is named", async () => {
   await page.goto(`${url}/services?filter=nonsense%3D1`);
-  await page.getByRole("alert").getByText("nonsense").waitFor();
-  browserErrors = browserErrors.filter((text) => !text.includes("400"));
+  await page.getByText("Ignoring nonsense=1: there is no such tag").waitFor();
 });
 
 test("the page is revalidated by ETag and assets are immutable", async () => {

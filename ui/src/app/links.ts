@@ -14,8 +14,8 @@ export function followLink(event: MouseEvent) {
   view.go(href);
 }
 
-/** The filter carries over to every page that supports one. */
+/** The filter carries over to every page that supports one. The page lists what does not carry over. */
 export function entryLink({ path }: Entry): string {
   const hasFilter = pageAt(path.split("/")[0]!)?.uses.includes("filter");
-  return view.link(`/${path}`, { filter: hasFilter ? view.filter : undefined });
+  return view.link(`/${path}`, hasFilter ? view.keeping("filter") : view.keeping());
 }

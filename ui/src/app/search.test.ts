@@ -14,6 +14,7 @@ test.each([
   ["[fd00::1]:80", "ip_1=fd00::1 port=80"],
   ["fd00::1", "ip=fd00::1"],
   ["cafe", undefined],
+  ["12:30:45", undefined],
 ])("%s leads to %s", (typed, expected) => {
   const [hit] = literalHits(typed);
   expect(hit?.filter ?? hit?.path).toBe(expected);

@@ -1,7 +1,7 @@
 /** Finds services, pods, hosts, addresses and traces by a part of their name. */
 
 import { explore } from "../shared/api/page";
-import { isTraceId, term } from "../shared/filter/filter";
+import { isTraceId, phrase, term } from "../shared/filter/filter";
 
 export interface Hit {
   kind: string;
@@ -33,7 +33,9 @@ export function literalHits(typed: string): Hit[] {
   if (isTraceId(id)) return [{ kind: "Trace", name: id, path: `/trace/${id}` }];
   const [, ip, port] = IPV4.exec(typed) ?? IPV6.exec(typed) ?? [];
   const filter = port ? `ip_1=${ip} port=${port}` : `ip=${ip}`;
-  return ip ? [{ kind: "Address", name: typed, path: "/requests", filter }] : [];
+  // A time of day has colons, too.
+  const isValid = ip && (!ip.includes(":") || URL.canParse(`http://[${ip.split("/")[0]}]`));
+  return isValid ? [{ kind: "Address", name: typed, path: "/requests", filter }] : [];
 }
 
 /** Names that contain the text, the closest first, and whether there are more. */
@@ -53,5 +55,5 @@ export const textHits = (typed: string): Hit[] =>
     kind: "Search",
     name: `“${typed}” in ${name}`,
     path: `/${name}`,
-    filter: JSON.stringify(typed),
+    filter: phrase(typed),
   }));

@@ -41,7 +41,13 @@
 
   const title = ({ method, endpoint }: Group) => requestTitle({ type: method, resource: endpoint ?? "" });
   function requests({ server, endpoint, status, code, method }: Group) {
-    const values = Object.entries({ server, endpoint, status, code, method: method || null });
+    const values = Object.entries({
+      server,
+      endpoint,
+      status,
+      code,
+      method: endpoint === null ? null : method,
+    });
     const terms = values.filter(([, value]) => value !== null).map(([tag, value]) => term(tag, `${value}`));
     return view.link("/requests", { filter: terms.reduce(withTerm, view.filter) });
   }
@@ -147,7 +153,7 @@
           >
             {#snippet row(row)}
               <th scope="row" class="what" title="{title(row)} {row.message}">
-                <a href={requests(row)}>
+                <a href={requests(row)} data-count={hasDetails ? row.count : undefined}>
                   <span class="quiet narrow">{row.server}</span>
                   {title(row) || (row.endpoint === null ? "(all endpoints)" : "(no details)")}
                   <span class="quiet roomy">{row.message}</span>

@@ -4,14 +4,14 @@
   import { createResource } from "../shared/api/resource.svelte";
   import type { Schema } from "../shared/api/types";
   import Copy from "../shared/controls/Copy.svelte";
+  import StackTrace from "../shared/controls/StackTrace.svelte";
   import { term } from "../shared/filter/filter";
-  import { amount, dateTime, preciseTime } from "../shared/format";
+  import { amount, dateTime, listTimes } from "../shared/format";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
   import { around } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
-  import { stackLines } from "./errors";
 
   let { group }: { group: Schema["ExceptionGroup"] } = $props();
 
@@ -21,6 +21,8 @@
     (signal) => explore("occurrences", { ...pageRequest(view.time, view.filter), key }, signal),
     { live: false },
   );
+  /** Sibling spans may end at the same time. */
+  const idOf = ({ time, span_id }: Schema["Occurrence"]) => `${time}${span_id}`;
 </script>
 
 <Panel title={group.type || "Exception"} sql={found.data?.sql}>
@@ -33,14 +35,12 @@
   </p>
   <ResourceView of={found}>
     {#snippet children({ occurrences: rows })}
-      {const chosen = $derived(rows.find((row) => `${row.time}` === view.get("occurrence")) ?? rows[0])}
-      {const lines = $derived(stackLines(chosen?.stack || "No stack trace"))}
+      {const chosen = $derived(rows.find((row) => idOf(row) === view.get("occurrence")) ?? rows[0])}
+      {const when = $derived(listTimes(rows, preferences.zone))}
       <div class="columns">
         <div class="trace">
           <p class="message">{chosen?.message.split("\n")[0]}</p>
-          <pre>{#each lines as { line, isLibrary }, at (at)}<span class={{ quiet: isLibrary }}
-                >{line}{"\n"}</span
-              >{/each}</pre>
+          <StackTrace stack={chosen?.stack || "No stack trace"} />
           <Copy forms={[{ name: "text", text: () => chosen?.stack ?? "" }]} />
         </div>
         <ul aria-label="Latest occurrences">
@@ -49,13 +49,20 @@
             <li class={{ chosen: row === chosen }}>
               <a
                 class="when"
-                href={view.linkHere({ occurrence: `${time}` })}
+                href={view.linkHere({ occurrence: idOf(row) })}
                 aria-current={row === chosen ? "true" : undefined}
               >
-                {preciseTime(time, preferences.zone)} <span class="quiet">{row.host}</span>
+                {when(time)} <span class="quiet">{row.host}</span>
               </a>
               {#if row.trace_id}
-                <a href={view.link(`/trace/${encodeURIComponent(row.trace_id)}`, around(time, 300))}>Trace</a>
+                <a
+                  href={view.link(`/trace/${encodeURIComponent(row.trace_id)}`, {
+                    ...around(time, 300),
+                    span: row.span_id,
+                  })}
+                >
+                  Trace
+                </a>
               {/if}
               <a
                 href={view.link("/logs", {
@@ -84,7 +91,7 @@
   }
   .columns {
     display: grid;
-    grid-template-columns: minmax(0, 1fr) 290px;
+    grid-template-columns: minmax(0, 1fr) 330px;
     align-items: start;
     gap: 12px;
     padding: 10px 14px 14px;
@@ -92,14 +99,6 @@
   .message {
     font-weight: 600;
     overflow-wrap: anywhere;
-  }
-  pre {
-    margin: 6px 0;
-    padding: 10px 12px;
-    border-radius: 6px;
-    background: var(--raised);
-    overflow-wrap: anywhere;
-    white-space: pre-wrap;
   }
   ul {
     overflow-y: auto;

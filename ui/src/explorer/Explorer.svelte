@@ -46,7 +46,7 @@
   const shown = parameter("view", String);
   const pattern = parameter("pattern", (text) => (signal === LOGS ? text : ""));
   const box = parameter("box", parseBox);
-  const columns = parameter("columns", (text) => fieldsIn(text, signal.columns));
+  const columns = parameter("columns", (text) => fieldsIn(text, signal.columns, true));
   const groups = parameter("group", (text) => fieldsIn(text, signal.groups));
   const order = parameter("sort", (text) => text || "-time");
   const start = parameter("start", String);

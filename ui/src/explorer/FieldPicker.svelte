@@ -1,9 +1,8 @@
 <!-- An input that adds a tag or attribute to a list of fields in the URL. -->
 <script lang="ts">
-  import { isTag } from "../shared/filter/filter";
   import { fieldNames } from "../shared/filter/suggestions";
   import { view } from "../shared/state/view.svelte";
-  import type { Signal } from "./signals";
+  import { isField, type Signal } from "./signals";
 
   interface Props {
     signal: Signal;
@@ -17,15 +16,18 @@
   let text = $state("");
   let known = $state.raw<string[]>([]);
 
+  const isUsable = (name: string) => isField(name, parameter === "columns");
+
   async function load() {
     // Without suggestions, any field can still be typed.
-    const all = await fieldNames(signal.name).catch(() => []);
-    known = [...new Set([...signal.columns, ...all.map(({ label }) => label)])];
+    const found = await fieldNames(signal.name).catch(() => undefined);
+    const names = [...signal.columns, ...(found?.fields ?? []).map(({ label }) => label)];
+    known = [...new Set(names)].filter((name) => isUsable(name) && !found?.filter_only.includes(name));
   }
 
   function add(event?: SubmitEvent) {
     event?.preventDefault();
-    if (!isTag(text.trim())) return;
+    if (!isUsable(text.trim())) return;
     view.set({ [parameter]: [...new Set([...tags, text.trim()])].join(",") });
     text = "";
   }

@@ -45,9 +45,10 @@
     view: view.get("view").replace("live", ""),
     start: undefined,
   });
+  const slow = $derived(heat && slowest(heat, 0.05));
   const choices = $derived([
     { name: "Errors", box: { onlyErrors: true } },
-    ...(heat ? [{ name: "Slowest 5 %", box: slowest(heat, 0.05) }] : []),
+    ...(slow ? [{ name: `Slowest ${Math.round(slow.share * 100)} %`, box: slow.box }] : []),
   ]);
   const isChosen = (choice: Box) => boxText(choice) === view.get("box");
 
@@ -102,7 +103,7 @@
 {#snippet selections()}
   <nav aria-label="Select and compare">
     <span class="quiet">Compare</span>
-    {#each choices as choice (choice.name)}
+    {#each choices as choice, at (at)}
       <a
         class="button"
         aria-current={isChosen(choice.box) ? "true" : undefined}

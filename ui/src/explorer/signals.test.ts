@@ -21,3 +21,8 @@ test("the title does not repeat a statement's verb", () => {
 test("fields from a link are names of tags", () => {
   expect(fieldsIn("pod,a.b` FROM x,count(),k8s.label.a/b-c", [])).toEqual(["pod", "k8s.label.a/b-c"]);
 });
+
+test("the time is no further column, and a column of several fields is no group", () => {
+  expect(fieldsIn("time,request,other,pod", [], true)).toEqual(["request", "other", "pod"]);
+  expect(fieldsIn("time,request,other,pod", [])).toEqual(["time", "pod"]);
+});

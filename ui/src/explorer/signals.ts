@@ -43,9 +43,13 @@ export const LOGS: Signal = {
 
 export const SIGNALS = [REQUESTS, SPANS, LOGS];
 
-/** The fields in a URL parameter. Anything but a tag's name is dropped. */
-export function fieldsIn(parameter: string, defaults: string[]): string[] {
-  const tags = [...new Set(parameter.split(","))].filter(isTag);
+/** A list always has the time, and only a list has the columns that show several fields. */
+export const isField = (name: string, isColumn: boolean) =>
+  isTag(name) && !(isColumn ? ["time"] : ["request", "other"]).includes(name);
+
+/** The fields in a URL parameter. Anything else is dropped. */
+export function fieldsIn(parameter: string, defaults: string[], areColumns = false): string[] {
+  const tags = [...new Set(parameter.split(","))].filter((name) => isField(name, areColumns));
   return tags.length ? tags : defaults;
 }
 

@@ -10,18 +10,20 @@
   import type { Time } from "../shared/state/url";
   import { view } from "../shared/state/view.svelte";
   import ServiceMap from "./drawing/ServiceMap.svelte";
-  import { buildGraph, groupName, LABELS_MAX, loadMap, toCall, withDeadCalls } from "./map";
+  import { BOXES_MAX, buildGraph, groupName, LABELS_MAX, loadMap, toCall, withDeadCalls } from "./map";
   import MapSelection from "./MapSelection.svelte";
 
   const found = createResource(async (signal) => {
     const { time, filter } = view;
     const onlyErrors = view.get("only") === "errors";
+    const chosen = view.get("group");
     const pending = healthForMap(time, filter, signal);
-    const map = await loadMap(time, filter, signal, view.get("group"), !readsAll());
+    const map = await loadMap(time, filter, signal, chosen, !readsAll());
     const health = map.group === "service" ? await pending : undefined;
     const calls = withDeadCalls(map.calls.map(toCall), health?.dead.map(toCall) ?? []);
     const notes = [...new Set([...map.notes, ...(health?.notes ?? [])])];
-    return { ...map, ...buildGraph(calls, onlyErrors, health?.services), notes };
+    const grouping = { group: map.group, isChosen: Boolean(chosen) };
+    return { ...map, ...buildGraph(calls, onlyErrors, health?.services, grouping), notes };
   });
 
   const groupBy = (event: Event & { currentTarget: HTMLSelectElement }) =>
@@ -74,6 +76,9 @@
         {#if boxes.length < all}
           Showing the top {boxes.length} of {all}
           {groupName(group).toLowerCase()}. Filter or group to see the rest.
+          {#if group === "service" && !view.get("group")}
+            <a href={view.linkHere({ group })}>Show up to {BOXES_MAX}</a>
+          {/if}
         {:else}
           <span class="roomy">
             Edges show the request rate (width) and errors (color),

@@ -1,7 +1,7 @@
 <!-- Details of the selected map box: metrics over time, callers and callees. -->
 <script lang="ts">
   import { lines, loadTraffic } from "../services/service";
-  import { errorShare } from "../services/services";
+  import { errorShare, focusOn } from "../services/services";
   import { createResource } from "../shared/api/resource.svelte";
   import Chart from "../shared/charts/Chart.svelte";
   import { term } from "../shared/filter/filter";
@@ -42,12 +42,18 @@
       <a href={close} aria-label="Close">✕</a>
     </div>
     <p class="links">
-      {#if isService}
-        <a href={serviceLink(name)}>Service details</a>
-        <a href={view.link("/map", { filter: term("service", name), selected: name, group: "service" })}>
+      {#if name === UNNAMED}
+        <span class="quiet">
+          {isService
+            ? "Requests whose sender or receiver is unknown"
+            : `Services without a value for ${group}`}
+        </span>
+      {:else if isService}
+        <a href={serviceLink(name, view.keeping("filter"))}>Service details</a>
+        <a href={view.link("/map", focusOn(name, view.filter, view.get("focus")))}>
           Focus on its neighbors
         </a>
-      {:else if name !== UNNAMED}
+      {:else}
         <a href={inside}>Show services</a>
       {/if}
     </p>

@@ -1,7 +1,7 @@
 import { expect, test, vi } from "vitest";
 
 import { NO_REQUESTS, type Figures } from "../services/services";
-import { BOXES_MAX, buildGraph, toCall, withDeadCalls, type Call } from "./map";
+import { BOXES_MAX, buildGraph, BUSIEST_MAX, toCall, withDeadCalls, type Call } from "./map";
 
 vi.mock("../shared/api/client", () => ({}));
 
@@ -71,4 +71,19 @@ test("a dead service stays on the map, whether or not it had requests in the ran
     db: ["failing", 1],
     queue: ["failing", 0],
   });
+});
+
+test("a group has no service's role", () => {
+  const { boxes } = buildGraph([call("shop", "", {}, "PostgreSQL")], false, undefined, {
+    group: "namespace",
+  });
+  expect(boxes.map(({ role }) => role)).toEqual(["namespace", "namespace"]);
+});
+
+test("many services that cannot be grouped open with the busiest", () => {
+  const boxes = (count: number, isChosen: boolean) => {
+    const rows = Array.from({ length: count - 1 }, (_, at) => call("web", `server-${at}`));
+    return buildGraph(rows, false, undefined, { isChosen }).boxes.length;
+  };
+  expect([boxes(100, false), boxes(184, false), boxes(184, true)]).toEqual([100, BUSIEST_MAX, BOXES_MAX]);
 });

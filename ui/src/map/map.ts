@@ -29,6 +29,9 @@ export const UNNAMED = "(none)";
 
 /** The map becomes unreadable beyond this many boxes. */
 export const BOXES_MAX = 150;
+/** A map of more services than this opens grouped or, if no grouping fits, with only the busiest. */
+const UNGROUPED_MAX = 100;
+export const BUSIEST_MAX = 40;
 /** With more edges, only those of the highlighted box have labels. */
 export const LABELS_MAX = 40;
 
@@ -71,18 +74,28 @@ export interface Graph {
 
 /**
  * Builds the graph from the busiest calls, up to the box limit. `onlyErrors` keeps only calls with errors. A
- * box's figures also include the calls that are not drawn.
+ * box's figures also include the calls that are not drawn. `isChosen` tells whether the user chose the `group`.
  */
-export function buildGraph(counted: Call[], onlyErrors: boolean, health?: Diagnosis["services"]): Graph {
+export function buildGraph(
+  counted: Call[],
+  onlyErrors: boolean,
+  health?: Diagnosis["services"],
+  { group = "service", isChosen = true } = {},
+): Graph {
   const calls = counted.filter(({ errors }) => !onlyErrors || errors > 0);
   const all = new Set(calls.flatMap(({ client, server }) => [client, server])).size;
+  const limit = !isChosen && group === "service" && all > UNGROUPED_MAX ? BUSIEST_MAX : BOXES_MAX;
   const drawn = new Set<string>();
   for (const { client, server } of calls) {
     const more = Number(!drawn.has(client)) + Number(client !== server && !drawn.has(server));
-    if (drawn.size + more <= BOXES_MAX) drawn.add(client).add(server);
+    if (drawn.size + more <= limit) drawn.add(client).add(server);
   }
   const shown = calls.filter(({ client, server }) => drawn.has(client) && drawn.has(server));
-  const boxes = [...drawn].map((name) => withHealth(box(name, counted), health));
+  const boxes = [...drawn].map((name) =>
+    group === "service"
+      ? withHealth(box(name, counted), health)
+      : { ...box(name, counted), kind: "service" as const, role: group },
+  );
   return { boxes, calls: shown, all };
 }
 

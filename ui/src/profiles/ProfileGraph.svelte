@@ -8,7 +8,7 @@
   import Hints from "./Hints.svelte";
   import SearchBox from "../shared/controls/SearchBox.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
-  import { amount, clockTime, duration, percent, period } from "../shared/format";
+  import { amount, clockTime, duration, longDuration, percent, period } from "../shared/format";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
@@ -17,8 +17,8 @@
   import { serviceLink, view } from "../shared/state/view.svelte";
   import FunctionTable from "./FunctionTable.svelte";
   import NoProfile from "./NoProfile.svelte";
-  import { ALL, EVENTS, loadChart, tree } from "./profiles";
-  import { EARLIER, earlier, frames, functions, matchedShare, total, type Frame } from "./stacks";
+  import { ALL, EVENTS, loadAverage, loadChart, tree } from "./profiles";
+  import { EARLIER, earlier, frames, functions, matchedShare, total, type Frame, type Range } from "./stacks";
 
   let { name }: { name: string } = $props();
 
@@ -33,11 +33,14 @@
   const load = async (signal: AbortSignal) => {
     const range = clock.range(view.time);
     const before = earlier(range, view.get("before"));
-    const [now, then] = await Promise.all([
+    const [now, baseline, averages] = await Promise.all([
       tree(selector, range, signal),
       before && tree(selector, before, signal),
+      before &&
+        Promise.all([loadAverage(selector, before, signal), loadAverage(selector, view.time, signal)]),
     ]);
-    return { now, then, before, range, rows: frames(now, then), functions: functions(now, then) };
+    const then = baseline && total(baseline) ? baseline : undefined;
+    return { now, then, before, range, averages, rows: frames(now, then), functions: functions(now, then) };
   };
   const found = createResource(load, { live: false });
 
@@ -59,6 +62,15 @@
       `${duration(own)} self time`,
       ...(before === undefined ? [] : [`${percent(before)} in the baseline`]),
     ];
+  }
+  /** An average, with the time that it is of if much of its range has no samples. */
+  function average(
+    { threads, seconds }: { threads: number; seconds: number },
+    { from, to }: Range,
+    when: string,
+  ) {
+    const part = seconds < 0.9 * (to - from) ? ` (in the ${longDuration(seconds)} with samples)` : "";
+    return `${format(threads)} ${when}${part}`;
   }
   const LEGEND = [
     ["--flame-program", "program"],
@@ -125,17 +137,15 @@
 </div>
 
 <ResourceView of={found}>
-  {#snippet children({ now, then, before, range, rows, functions })}
+  {#snippet children({ now, then, before, range, averages, rows, functions })}
     {#if total(now) === 0}
       <Panel><NoProfile event={event.key} /></Panel>
     {:else}
-      {#if then && before}
+      {#if before}
         <p class="compared">
-          {#if total(then)}
-            Compared with {period(before, preferences.zone)}: {format(
-              total(then) / 1e6 / (before.to - before.from),
-            )} before,
-            {format(total(now) / 1e6 / (range.to - range.from))} now. Gray means no significant change.
+          {#if then && averages}
+            Compared with {period(before, preferences.zone)}: {average(averages[0], before, "before")},
+            {average(averages[1], range, "now")}. Gray means no significant change.
           {:else}
             <b>No profile for {period(before, preferences.zone)}.</b> Choose another baseline.
           {/if}

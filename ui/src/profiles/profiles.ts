@@ -46,6 +46,16 @@ const requestOf = (selector: ProfileSelector, time: Time) => ({
 export const loadList = (group: Group, selector: ProfileSelector, time: Time, signal: AbortSignal) =>
   explore("profiles", { ...requestOf(selector, time), group: group.tag }, signal);
 
+/** The average number of busy threads, as in the list, and the seconds that have samples. */
+export async function loadAverage(selector: ProfileSelector, time: Time, signal: AbortSignal) {
+  const { rows, seconds } = await explore(
+    "profiles",
+    { ...requestOf(selector, time), group: "profile_event_type" },
+    signal,
+  );
+  return { threads: rows[0]?.threads ?? 0, seconds };
+}
+
 export const loadChart = (selector: ProfileSelector, time: Time, signal: AbortSignal) =>
   explore("profile_chart", requestOf(selector, time), signal);
 

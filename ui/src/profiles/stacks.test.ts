@@ -58,6 +58,27 @@ test("sampling noise is not reported as a change", () => {
   expect(functions(tree("idle", few), tree("other", few)).every(({ change }) => change === 0)).toBe(true);
 });
 
+/** A profile of functions with these numbers of samples. */
+function flat(samples: Record<string, number>): Tree {
+  const own = Object.values(samples).map((count) => count * 10_101);
+  const all = own.reduce((sum, time) => sum + time);
+  return {
+    functions: ["app", ...Object.keys(samples)],
+    nodes: [[0, -1, 0, all], ...own.map((time, at): Tree["nodes"][number] => [at + 1, 0, time, time])],
+    times: [[0, all], ...own.map((time): [number, number] => [time, time])],
+    isTruncated: false,
+  };
+}
+
+test("a short baseline shows a regression, but not the functions that it lacks by chance", () => {
+  const grown = (now: Tree) =>
+    functions(now, flat({ serve: 95 }))
+      .filter(({ change }) => change > 0)
+      .map(({ name }) => name);
+  expect(grown(flat({ serve: 1_220, rare: 20 }))).toEqual([]);
+  expect(grown(flat({ serve: 1_220, rare: 20, backtrack: 900 }))).toEqual(["backtrack"]);
+});
+
 test("nested matches are counted once", () => {
   const rows = frames(tree());
   expect(matchedShare(rows, ({ name }) => name !== "app" && name !== "idle")).toBe(0.6);

@@ -122,14 +122,19 @@ function kind(name: string, depth: number): string {
 /** Agents sample at 99 Hz, so each sample represents this much time. */
 const SAMPLE_MICROS = 10_101;
 
+/** Hundreds of functions are compared, so with the usual two, chance would color several. */
+const STANDARD_ERRORS_MIN = 3;
+
 /**
- * Change in share relative to the baseline, or 0 if it is within sampling noise. The standard error of n
- * samples is the square root of n.
+ * Change in share relative to the baseline, or 0 if it is within sampling noise. The noise is that of the
+ * share in both profiles together, because a short baseline lacks rare functions by chance.
  */
 function change(now: number, before: number, tree: Tree, earlier: Tree): number {
-  const [samples, samplesBefore] = [tree, earlier].map((tree) => Math.max(total(tree) / SAMPLE_MICROS, 1));
-  const uncertain = 2 * Math.sqrt(now / samples! + before / samplesBefore!);
-  return Math.abs(now - before) > uncertain ? now - before : 0;
+  const samplesOf = (tree: Tree) => Math.max(total(tree) / SAMPLE_MICROS, 1);
+  const [samples, samplesBefore] = [samplesOf(tree), samplesOf(earlier)];
+  const pooled = (now * samples + before * samplesBefore) / (samples + samplesBefore);
+  const error = Math.sqrt(pooled * (1 - pooled) * (1 / samples + 1 / samplesBefore));
+  return Math.abs(now - before) > STANDARD_ERRORS_MIN * error ? now - before : 0;
 }
 
 /** Color for a change, relative to the larger of the two shares. */

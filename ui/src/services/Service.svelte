@@ -21,7 +21,7 @@
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
   import * as service from "./service";
-  import { clientErrors, latencyAccuracy, serverErrors } from "./services";
+  import { clientErrors, focusOn, latencyAccuracy, serverErrors } from "./services";
   import ServiceTags from "./ServiceTags.svelte";
   import CallerLatency from "./tabs/CallerLatency.svelte";
   import LatestLogs from "./tabs/LatestLogs.svelte";
@@ -76,7 +76,7 @@
   const own = $derived(withTerm(view.filter, term("server", name)));
   const requestsOf = (filter: string) => view.link("/requests", { filter });
   /** Keeps the tab, so that a chain of calls can be followed. */
-  const peerLink = (peer: service.Naming) => serviceLink(peer.name, { tab });
+  const peerLink = (peer: service.Naming) => serviceLink(peer.name, { tab, ...view.keeping() });
   const ownLink = ({ terms }: service.Naming) => requestsOf(`${own} ${terms}`);
 </script>
 
@@ -90,11 +90,11 @@
   {/if}
   <nav aria-label="More about {name}">
     <a href={requestsOf(own)}>Requests</a>
-    <a href={view.link("/incidents", { service: name })}>Incidents</a>
+    <a href={view.link("/incidents", { service: name, ...view.keeping() })}>Incidents</a>
     <a href={view.link("/errors", { filter: own })}>Errors</a>
     <a href={view.link("/logs", { filter: logFilter })}>Logs</a>
-    <a href={view.link("/map", { filter: term("service", name), selected: name })}>Map</a>
-    <a href={view.link(`/profiles/${encodeURIComponent(name)}`)}>Profile</a>
+    <a href={view.link("/map", focusOn(name, view.filter))}>Map</a>
+    <a href={view.link(`/profiles/${encodeURIComponent(name)}`, view.keeping())}>Profile</a>
   </nav>
 </Heading>
 <ServiceTags service={name} />

@@ -146,6 +146,7 @@
             <a
               title={about}
               href={view.linkHere({ state: isChosen ? undefined : state })}
+              data-count={isChosen ? undefined : count}
               aria-current={isChosen ? "true" : undefined}
             >
               <Health state={light} words="" />
@@ -169,7 +170,7 @@
             <th scope="row">
               <span class="name">
                 <Health state={condition?.light ?? "unknown"} words="" />
-                <a href={serviceLink(service.name)}>{service.name || "(unknown)"}</a>
+                <a href={serviceLink(service.name, view.keeping("filter"))}>{service.name || "(unknown)"}</a>
                 {#if service.instances > 1}<span class="quiet">×{service.instances}</span>{/if}
                 {#if service.has_pending}
                   <span class="warn" title="Requests waited for a response for 10 s or more">pending</span>
@@ -187,7 +188,7 @@
             <td class="number">{duration(figures.p95_us ?? null)}</td>
             <td class="roomy callers">
               {#each service.callers as caller, at (caller)}
-                {at ? ", " : ""}<a href={serviceLink(caller)}>{caller}</a>
+                {at ? ", " : ""}<a href={serviceLink(caller, view.keeping())} title={caller}>{caller}</a>
               {/each}
               {#if service.callers_count > service.callers.length}
                 <span class="quiet">+{service.callers_count - service.callers.length}</span>
@@ -238,7 +239,11 @@
     text-overflow: ellipsis;
   }
   .callers {
+    overflow: hidden;
     width: 30%;
+    min-width: 14ch;
+    max-width: 0;
+    text-overflow: ellipsis;
   }
   .callers a {
     color: var(--quiet);

@@ -2,7 +2,7 @@ import { expect, test, vi } from "vitest";
 
 import type { Finding } from "../shared/api/diagnosis";
 import { endpointRow, instanceRow, tagGroups } from "./service";
-import { findingsAbout, NO_REQUESTS, stateOf } from "./services";
+import { findingsAbout, focusOn, NO_REQUESTS, stateOf } from "./services";
 
 vi.mock("../shared/api/client", () => ({}));
 
@@ -54,5 +54,13 @@ test("tags and labels link to the services that have them", () => {
         { text: "track=old", filter: "k8s.label.track=old" },
       ],
     },
+  ]);
+});
+
+test("a focus on the map keeps the filter, and replaces an earlier focus", () => {
+  const { filter, focus } = focusOn("cart", "code=5xx");
+  expect([filter, focusOn("db", filter, focus).filter]).toEqual([
+    "code=5xx service=cart",
+    "code=5xx service=db",
   ]);
 });

@@ -4,6 +4,7 @@ import type { State } from "../shared/api/conditions";
 import type { Finding } from "../shared/api/diagnosis";
 import { getPage } from "../shared/api/page";
 import type { ResponseOf, Schema } from "../shared/api/types";
+import { term, withoutTerm, withTerm } from "../shared/filter/filter";
 import type { Time } from "../shared/state/url";
 
 export type Service = Schema["ServiceSummary"];
@@ -13,6 +14,14 @@ export const NO_REQUESTS: Figures = { requests: 0, rate: 0, client_errors: 0, se
 
 export const loadServices = (time: Time, filter: string, signal: AbortSignal, limitScan = true) =>
   getPage<ResponseOf<"services">>("/v1/services", time, filter, signal, { limit_scan: limitScan });
+
+/** The map's parameters for a service and its neighbors. They keep the filter, except for an earlier focus. */
+export const focusOn = (name: string, filter: string, earlier = "") => ({
+  filter: withTerm(earlier ? withoutTerm(filter, term("service", earlier)) : filter, term("service", name)),
+  focus: name,
+  selected: name,
+  group: "service",
+});
 
 /** Error margin of the percentiles: that of the histograms, or none if they come from single requests. */
 export const latencyAccuracy = (loaded?: { is_latency_exact: boolean }) =>

@@ -6,6 +6,7 @@ import {
   dateTime,
   duration,
   longDuration,
+  needsDates,
   pastTime,
   percent,
   period,
@@ -64,3 +65,13 @@ test.each([
   [3, 1],
   [0.4, 0.1],
 ])("an axis of length %s has ticks every %s", (length, step) => expect(roundStep(length)).toBeCloseTo(step));
+
+test("a list has dates unless all its rows are of today", () => {
+  const needs = (...hours: number[]) =>
+    needsDates(
+      hours.map((hour) => hour * 3_600e6),
+      "UTC",
+      50 * 3_600,
+    );
+  expect([needs(), needs(48, 49), needs(49, 47), needs(1, 2)]).toEqual([false, false, true, true]);
+});

@@ -133,6 +133,24 @@ export const preciseTime = (micros: number, zone: Zone) =>
 export const dateTime = (seconds: number, zone: Zone) =>
   dated(seconds, zone, { dateStyle: "short", timeStyle: "medium" });
 
+/** Formats Unix seconds as "2026-12-24". */
+export const date = (seconds: number, zone: Zone) => dateTime(seconds, zone).slice(0, 10);
+
+/** Whether a list with these Unix microseconds shows dates: unless all are of today. */
+export function needsDates(micros: number[], zone: Zone, now = Date.now() / 1_000): boolean {
+  const ends = micros.length ? [Math.min(...micros), Math.max(...micros)] : [];
+  return ends.some((end) => date(end / 1e6, zone) !== date(now, zone));
+}
+
+/** Formats one of a list's Unix microseconds as a `preciseTime`, after its date if the list `needsDates`. */
+export function listTimes(all: { time: number }[], zone: Zone): (micros: number) => string {
+  const hasDates = needsDates(
+    all.map(({ time }) => time),
+    zone,
+  );
+  return (micros) => `${hasDates ? `${date(micros / 1e6, zone)} ` : ""}${preciseTime(micros, zone)}`;
+}
+
 /** Beyond this age, a time of day could be taken for today's. */
 const UNDATED_SECONDS = 12 * 3_600;
 
@@ -142,7 +160,6 @@ export const pastTime = (seconds: number, zone: Zone, now = Date.now() / 1_000) 
 
 /** Formats a range of Unix seconds. Its end has a date only if that differs from the start's. */
 export function period({ from, to }: { from: number; to: number }, zone: Zone, start = pastTime): string {
-  const day = (seconds: number) => dateTime(seconds, zone).slice(0, 10);
-  const [first, last] = day(from) === day(to) ? [start, clockTime] : [dateTime, dateTime];
+  const [first, last] = date(from, zone) === date(to, zone) ? [start, clockTime] : [dateTime, dateTime];
   return `${first(from, zone)} – ${last(to, zone)}`;
 }

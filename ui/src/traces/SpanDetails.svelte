@@ -1,5 +1,6 @@
 <!-- Details of one span, including how it was linked to its parent. -->
 <script lang="ts">
+  import SpanEvents from "../explorer/list/SpanEvents.svelte";
   import { requestTitle } from "../explorer/signals";
   import { explore } from "../shared/api/page";
   import { createResource } from "../shared/api/resource.svelte";
@@ -8,19 +9,29 @@
   import { term } from "../shared/filter/filter";
   import Value from "../shared/filter/Value.svelte";
   import { bytes, dateTime, duration, offset } from "../shared/format";
+  import { clock } from "../shared/state/clock.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
+  import { around } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
+  import { selfTime } from "./criticalPath";
   import SpanLinks, { MARGINS } from "./SpanLinks.svelte";
-  import { attributes, EXTRAS, REASONS, serverObservation, serverTime, traceIdOf, type Span } from "./trace";
+  import {
+    attributes,
+    events,
+    EXTRAS,
+    REASONS,
+    serverObservation,
+    serverTime,
+    traceIdOf,
+    type Span,
+  } from "./trace";
 
   interface Props {
     span: Span;
     /** Start of the trace, in Unix microseconds. */
     start: number;
-    /** Self time on the critical path, in microseconds. */
-    own: number;
   }
-  let { span, start, own }: Props = $props();
+  let { span, start }: Props = $props();
 
   const first = $derived(span.hops[0]!.row);
   const best = $derived(serverObservation(span)?.row ?? span.hops.at(-1)!.row);
@@ -33,6 +44,7 @@
         id: text(row, "_id"),
         end_time: number(row, "end_time"),
         trace_id: traceIdOf(span),
+        service: span.service,
         logs_from: Math.floor(span.start / 1e6 - MARGINS.logs),
         logs_to: Math.ceil(span.end / 1e6 + MARGINS.logs),
       };
@@ -50,7 +62,7 @@
   const times = $derived([
     ["Start", offset(span.start - start)],
     ["Duration", duration(span.end - span.start)],
-    ["Self time", duration(own)],
+    ["Self time", duration(selfTime(span))],
     ...(transit > 0 ? [["Network and client", duration(transit)]] : []),
   ]);
 
@@ -89,18 +101,29 @@
     ]),
   );
 
+  const sent = $derived(attributes(span));
+  /** Of an application's spans, only those of servers are sure to be requests. */
+  const isRequest = $derived(
+    span.hops.some(({ kind, row }) => kind !== "application" || text(row, "tap_side") === "s-app"),
+  );
+  const page = $derived(isRequest ? "/requests" : "/spans");
+  /** A trace may have been opened by its ID, from a page with any time range. */
+  const parameters = $derived.by(() => {
+    const { from, to } = clock.range(view.time);
+    return from <= span.end / 1e6 && span.end / 1e6 < to ? {} : around(span.start, MARGINS.metrics, span.end);
+  });
   const alike = $derived(
-    [term("server", text(best, "auto_service_1")), span.endpoint && term("endpoint", span.endpoint)]
-      .filter(Boolean)
-      .join(" "),
+    isRequest
+      ? [term("server", text(best, "auto_service_1")), span.endpoint && term("endpoint", span.endpoint)]
+      : [term("service", span.service), term("span_name", new Map(sent).get("span.name") ?? "")],
   );
-  const facts = $derived<Fields>(
-    attributes(span).map(([key, value]) => [
-      key,
-      value,
-      /^[\w./-]+$/.test(key) && value.length <= 200 ? `attribute.${key}` : undefined,
-    ]),
-  );
+  function tagOf(key: string, value: string) {
+    if (key === "otel.scope.name" && !isRequest) return "scope_name";
+    return /^[\w./-]+$/.test(key) && key !== "span.links" && value.length <= 200
+      ? `attribute.${key}`
+      : undefined;
+  }
+  const facts = $derived<Fields>(sent.map(([key, value]) => [key, value, tagOf(key, value)]));
   const rows = (): Row[] => span.hops.map(({ row }) => row);
 </script>
 
@@ -111,7 +134,7 @@
         {#each name.split(/(?<=\.)/) as part, at (at)}{part}<wbr />{/each}
       </dt>
       <dd>
-        {#if tag}<Value {tag} {value} page="/requests" />{:else}{value}{/if}
+        {#if tag}<Value {tag} {value} {page} {parameters} />{:else}{value}{/if}
       </dd>
     {/each}
   </dl>
@@ -129,7 +152,19 @@
   </dl>
   <SpanLinks {span} found={more} />
   <p class="links">
-    <a href={view.link("/requests", { filter: alike })}>Similar requests</a>
+    <a href={view.link(page, { ...parameters, filter: alike.join(" ").trim() })}>
+      Similar {isRequest ? "requests" : "spans"}
+    </a>
+    {#if more.data?.has_logs}
+      <a
+        href={view.link("/logs", {
+          filter: term("trace", traceIdOf(span)),
+          ...around(start, MARGINS.metrics, span.end),
+        })}
+      >
+        Log lines of the trace
+      </a>
+    {/if}
     {#if span.children.length}
       <a href={view.linkHere({ below: span.id })}>Focus on subtree</a>
     {/if}
@@ -140,6 +175,7 @@
       {reason.why}
     </p>
   {/if}
+  <SpanEvents events={events(span)} />
   <h3>Request</h3>
   {@render list(request)}
   {#if facts.length}

@@ -24,9 +24,9 @@
     moment: `${span.start}`,
   });
 
-  /** The trace's own lines if there are any, otherwise whatever the instance logged at the time. */
+  /** The service's lines in this trace if there are any, otherwise whatever the instance logged at the time. */
   const logs = $derived.by(() => {
-    if (found.data?.has_logs) return term("trace", traceIdOf(span));
+    if (found.data?.has_own_logs) return `${term("service", span.service)} ${term("trace", traceIdOf(span))}`;
     const place = ["pod", "host"].find(tag);
     return [term("service", span.service), place && term(place, tag(place))].filter(Boolean).join(" ");
   });

@@ -16,11 +16,12 @@
   import { clock } from "../shared/state/clock.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
   import { view } from "../shared/state/view.svelte";
-  import { criticalPath, operations, total, TRANSIT } from "./criticalPath";
+  import { IDLE, operations, total, tracePath, TRANSIT } from "./criticalPath";
   import { serviceColors } from "./serviceColors";
   import SpanDetails from "./SpanDetails.svelte";
   import * as api from "./trace";
   import { boxes, type SpanBox } from "./traceBoxes";
+  import TraceExceptions from "./TraceExceptions.svelte";
   import TraceSummary from "./TraceSummary.svelte";
   import Waterfall from "./Waterfall.svelte";
 
@@ -75,25 +76,37 @@
     from: spans.reduce((least, { start }) => Math.min(least, start), Infinity),
     to: spans.reduce((most, { end }) => Math.max(most, end), 0),
   });
-  const roots = $derived(top ? [top] : spans.filter(({ parent }) => !parent));
-  const segments = $derived(roots.flatMap(criticalPath));
+  const segments = $derived(tracePath(spans));
   const kinds = $derived(operations(spans, segments));
   const colors = $derived(
-    serviceColors([...requests, ...all].map(({ service }) => service)).set(TRANSIT, "--transit"),
+    serviceColors([...requests, ...all].map(({ service }) => service))
+      .set(TRANSIT, "--transit")
+      .set(IDLE, "--line"),
   );
-  const totalTime = $derived(total(segments));
+  const totalTime = $derived(range.to - range.from || 1);
 
   const services = $derived(
     [...Map.groupBy(segments, ({ span, isTransit }) => (isTransit ? TRANSIT : span.service))]
       .map(([name, parts]) => ({ name, spent: total(parts) }))
+      .concat({ name: IDLE, spent: range.to - range.from - total(segments) })
+      .filter(({ spent }) => spent > 0)
       .toSorted((a, b) => b.spent - a.spent),
   );
 
-  /** Select the span that contains the linked row, unless the user picked another. */
-  const has = (id: string) => (span: api.Span) => span.hops.some(({ row }) => text(row, "_id") === id);
+  /** By the ID of a row, or the span ID that an application gave it. */
+  const has = (id: string) => (span: api.Span) =>
+    span.hops.some(
+      ({ row, kind }) =>
+        id && (text(row, "_id") === id || (kind === "application" && text(row, "span_id") === id)),
+    );
+  /** Those of the span that the page was opened on come first. */
+  const isLinked = has(view.get("span"));
+  const exceptions = $derived(
+    api.thrown(spans).toSorted((a, b) => Number(isLinked(b.span)) - Number(isLinked(a.span))),
+  );
+  const throwers = $derived(new Set(exceptions.map(({ span }) => span)));
   const chosen = $derived(all.find(has(view.get("span"))));
-  const selected = $derived(chosen ?? all.find(has(found.data?.id ?? "")) ?? all[0]);
-  const own = $derived(total(segments.filter(({ span, isTransit }) => span === selected && !isTransit)));
+  const selected = $derived(chosen ?? all.find(has(found.data?.id ?? "")) ?? exceptions[0]?.span ?? all[0]);
 
   const VIEWS = ["Waterfall", "Flame", "Summary"];
   const shown = $derived(VIEWS.find((name) => name.toLowerCase() === view.get("view")) ?? "Waterfall");
@@ -163,6 +176,8 @@
         {#if services.length > 8}<li class="quiet">and {services.length - 8} more</li>{/if}
       </ul>
 
+      {#if exceptions.length}<div class="exceptions"><TraceExceptions {exceptions} /></div>{/if}
+
       <div class="bar">
         <SegmentedControl
           label="View"
@@ -197,7 +212,15 @@
       <div class="columns">
         <Panel>
           {#if shown === "Waterfall"}
-            <Waterfall {isEach} {spans} {segments} {colors} {range} selected={selected?.id ?? ""} />
+            <Waterfall
+              {isEach}
+              {spans}
+              {segments}
+              {colors}
+              {range}
+              {throwers}
+              selected={selected?.id ?? ""}
+            />
           {:else if shown === "Flame"}
             <div class="flame">
               <Flame label="Trace" rows={boxes(spans, colors)} zoomed={view.get("zoom")} {zoom} {about} />
@@ -213,7 +236,7 @@
                 <h2><i style:background="var({colors.get(selected.service)})"></i>{selected.service}</h2>
                 {#if chosen}<a href={view.linkHere({ span: undefined })} aria-label="Close">✕</a>{/if}
               </div>
-              {#key selected.id + isEach}<SpanDetails span={selected} start={range.from} {own} />{/key}
+              {#key selected.id + isEach}<SpanDetails span={selected} start={range.from} />{/key}
             </Panel>
           </aside>
         {/if}
@@ -262,6 +285,9 @@
     flex-wrap: wrap;
     align-items: center;
     gap: 8px;
+    margin-bottom: 12px;
+  }
+  .exceptions {
     margin-bottom: 12px;
   }
   .hint {

@@ -19,12 +19,14 @@
     segments: PathSegment[];
     colors: Map<string, string>;
     range: { from: number; to: number };
+    /** The spans that threw an exception. */
+    throwers: Set<Span>;
     /** ID of the selected span. */
     selected: string;
     /** Whether each observation is a separate span, labeled with its signal source. */
     isEach?: boolean;
   }
-  let { isEach = false, spans, segments, colors, range, selected }: Props = $props();
+  let { isEach = false, spans, segments, colors, range, throwers, selected }: Props = $props();
 
   /** Maximum indentation depth. */
   const LEVELS_MAX = 14;
@@ -155,6 +157,7 @@
             ×{runs.get(span)!.length + 1}
           </button>
         {/if}
+        {#if inRow(span).some((one) => throwers.has(one))}<small class="threw">exception</small>{/if}
         {#if REASONS[span.reason]?.isHeuristic}<small
             class="guess"
             title="Linked to its parent by a heuristic"
@@ -265,6 +268,10 @@
     padding: 0 7px;
     border-radius: 99px;
     font-size: 12px;
+  }
+  .threw {
+    background: var(--bad-ground);
+    color: var(--bad);
   }
   .guess {
     background: var(--warn-ground);

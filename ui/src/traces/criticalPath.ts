@@ -7,6 +7,9 @@ import { serverTime, type Span } from "./trace";
 /** The name under which time outside of servers is listed. */
 export const TRANSIT = "network and client";
 
+/** The name under which time without any span is listed, such as a message's in its queue. */
+export const IDLE = "between spans";
+
 export interface PathSegment {
   span: Span;
   from: number;
@@ -19,9 +22,9 @@ export interface PathSegment {
  * Walks backward from the end of a span: it waited for the child that ended last, before that for the child
  * that ended last before that one started, and so on. The remainder is self time.
  */
-export function criticalPath(root: Span): PathSegment[] {
+export function criticalPath(root: Span, start = root.start): PathSegment[] {
   const segments: PathSegment[] = [];
-  const waiting: PathSegment[] = [{ span: root, from: root.start, to: root.end }];
+  const waiting: PathSegment[] = [{ span: root, from: start, to: root.end }];
   for (let next = waiting.pop(); next; next = waiting.pop()) {
     const { span, from, to } = next;
     let until = to;
@@ -37,6 +40,33 @@ export function criticalPath(root: Span): PathSegment[] {
     add(from);
   }
   return segments;
+}
+
+/**
+ * The path through a whole trace: that of its first span, and after its end those of the spans that outlast
+ * it, such as consumers of its messages. No moment counts twice.
+ */
+export function tracePath(spans: Span[]): PathSegment[] {
+  let until = -Infinity;
+  return spans
+    .toSorted((a, b) => a.start - b.start || a.level - b.level)
+    .flatMap((span) => {
+      if (span.end <= until) return [];
+      const start = Math.max(span.start, until);
+      until = span.end;
+      return criticalPath(span, start);
+    });
+}
+
+/** The time at a span's server during which none of its children was running. */
+export function selfTime(span: Span): number {
+  const { from, to } = serverTime(span);
+  let [own, until] = [0, from];
+  for (const { start, end } of span.children.toSorted((a, b) => a.start - b.start)) {
+    own += Math.max(Math.min(start, to) - until, 0);
+    until = Math.max(until, start, end);
+  }
+  return own + Math.max(to - until, 0);
 }
 
 /** Splits an interval in which a span waited for no child. */

@@ -1,8 +1,8 @@
 import { expect, test } from "vitest";
 
 import type { Row } from "../shared/api/rows";
-import { criticalPath, operations } from "./criticalPath";
-import { similarRuns, attributes, hop, serverObservation, spans } from "./trace";
+import { criticalPath, operations, selfTime, total, tracePath } from "./criticalPath";
+import { similarRuns, attributes, hop, serverObservation, spans, thrown } from "./trace";
 import { boxes, marks } from "./traceBoxes";
 
 type Seen = [parent: number, reason: string, point: string, server: string, start: number, end: number];
@@ -117,4 +117,43 @@ test("thousands of adjacent segments are merged", () => {
   const [span] = spans(SHOP, false);
   const segments = Array.from({ length: 5_000 }, (_, at) => ({ span: span!, from: at * 2, to: at * 2 + 1 }));
   expect(marks(segments, { from: 0, to: 10_000 })).toEqual([{ left: 0, width: expect.closeTo(0.9999) }]);
+});
+
+test("self time is that without a running child, on the critical path or not", () => {
+  const child = (start: number, end: number): Seen => [0, "syscall", "s-p", "b", start, end];
+  const all = spans(
+    hops([-1, "", "s-p", "a", 0, 130], child(10, 110), child(10, 100), child(120, 900)),
+    false,
+  );
+  expect(all.map(selfTime)).toEqual([20, 100, 90, 780]);
+});
+
+test("work that follows its parent is part of the trace's path, and overlapping roots count once", () => {
+  const spent = (...seen: Seen[]) => {
+    const all = spans(hops(...seen), false);
+    return operations(all, tracePath(all)).map(({ service, spent }) => `${service} ${spent}`);
+  };
+  const root: Seen = [-1, "", "s-p", "fan", 0, 100];
+  expect(spent(root, [0, "parent_span_id", "s-p", "worker", 1_000, 5_000])).toEqual([
+    "worker 4000",
+    "fan 100",
+  ]);
+  expect(spent(root, [-1, "", "s-p", "other", 10, 110])).toEqual(["fan 100", "other 10"]);
+  expect(total(tracePath(spans(SHOP, false)))).toBe(100);
+});
+
+test("an exception belongs to the innermost span that recorded it", () => {
+  const seen = hops(
+    [-1, "", "s-p", "a", 0, 9],
+    [0, "syscall", "s-p", "b", 1, 8],
+    [1, "syscall", "s-p", "c", 2, 7],
+  );
+  const events = (...types: string[]) =>
+    JSON.stringify(types.map((type) => ({ name: "exception", attributes: { "exception.type": type } })));
+  for (const [at, text] of [events("Down", "Wrapped"), "not JSON", events("Down")].entries()) {
+    seen[at]!.row.attribute = JSON.stringify({ "span.events": text });
+  }
+  const all = spans(seen, false);
+  expect(thrown(all).map(({ span, title }) => `${span.service} ${title}`)).toEqual(["a Wrapped", "c Down"]);
+  expect(attributes(all[0]!)).toEqual([]);
 });

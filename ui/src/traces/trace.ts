@@ -1,5 +1,6 @@
 /** Trace queries, and the merging of each request's observations into a span. */
 
+import { exceptionOf, type SpanEvent } from "../explorer/list/events";
 import { number, text, type Row } from "../shared/api/rows";
 import type { ResponseOf } from "../shared/api/types";
 
@@ -181,10 +182,46 @@ export function serverTime(span: Span): { from: number; to: number } {
 
 export const isFailed = ({ status }: Span) => status === "server error" || status === "timeout";
 
+/** The attribute in which the node passes a span's events. */
+const EVENTS = "span.events";
+
+const attributesOf = ({ row }: Observation) =>
+  JSON.parse(text(row, "attribute") || "{}") as Record<string, string>;
+
 /** Attributes merged from all observations, named by OpenTelemetry conventions. */
 export function attributes({ hops }: Span): [key: string, value: string][] {
-  const all = hops.map(({ row }) => JSON.parse(text(row, "attribute") || "{}") as Record<string, string>);
-  return Object.entries(Object.assign({}, ...all) as Record<string, string>).sort();
+  const all = Object.assign({}, ...hops.map(attributesOf)) as Record<string, string>;
+  return Object.entries(all)
+    .filter(([key]) => key !== EVENTS)
+    .sort();
+}
+
+export function events({ hops }: Span): SpanEvent[] {
+  return hops.flatMap((hop) => {
+    try {
+      const all = JSON.parse(attributesOf(hop)[EVENTS] ?? "[]") as SpanEvent[];
+      return all.filter(({ name, attributes }) => typeof name === "string" && attributes !== null);
+    } catch {
+      // A span without events may have an attribute of this name.
+      return [];
+    }
+  });
+}
+
+/** The exceptions of a trace, each on the span that threw it. Those that it passes through record it again. */
+export function thrown(spans: Span[]): { span: Span; title: string; stack: string }[] {
+  const recorded = spans.flatMap((span) =>
+    events(span)
+      .flatMap((event) => exceptionOf(event) ?? [])
+      .map((one) => ({ ...one, span })),
+  );
+  const passed = new Map<Span, Set<string>>();
+  for (const { span, title } of recorded) {
+    for (let above = span.parent; above && !passed.get(above)?.has(title); above = above.parent) {
+      passed.set(above, (passed.get(above) ?? new Set<string>()).add(title));
+    }
+  }
+  return recorded.filter(({ span, title }) => !passed.get(span)?.has(title));
 }
 
 /** Explanations of how a span was linked to its parent, and whether the link is heuristic. */

@@ -65,7 +65,7 @@
         <a href={view.linkHere({ count: "all" })}>Count all</a>
       </p>
     {/if}
-    {#each facets as { field: tag, values, has_more } (tag)}
+    {#each facets as { field: tag, tag: exact, values, has_more } (tag)}
       {#if values.some(({ value }) => value) || !signal.facets.includes(tag)}
         <section aria-label={titleOf(tag)}>
           <div class="line">
@@ -82,12 +82,17 @@
           {#each values.slice(0, shownMax(tag)) as { value, count: found } (value)}
             {const name = $derived(shownAs(tag, value))}
             <div class="line">
-              <a class="value" href={narrowed([term(tag, value)])} title={name}>
+              <a
+                class="value"
+                href={narrowed([term(exact, value)])}
+                title={name}
+                data-count={part ? undefined : found}
+              >
                 <span>{name}</span> <span class="quiet">{count(found)}</span>
               </a>
               <a
                 class="side"
-                href={narrowed([excluding(tag, value)])}
+                href={narrowed([excluding(exact, value)])}
                 title="Exclude"
                 aria-label="Exclude {name}"
               >

@@ -22,7 +22,7 @@
   const rank = $derived(view.get("rank"));
   const key = $derived(JSON.stringify([selection, tags, rank]));
   const found = createResource(async (abort) => ({
-    tags,
+    fields: tags,
     key,
     ...(await loadGroups(selection, tags, rank, abort)),
   }));
@@ -37,7 +37,7 @@
   <FieldList {signal} {tags} label="Add a field" parameter="group" />
 </div>
 <ResourceView of={found} isOutdated={found.data?.key !== key}>
-  {#snippet children({ tags, groups: rows, has_more })}
+  {#snippet children({ fields, tags, groups: rows, has_more })}
     {#if rows.length}
       <Table
         label="Groups"
@@ -46,7 +46,7 @@
         order="-found"
         parameter="rank"
         columns={[
-          ...tags.map((tag) => ({ key: `field ${tag}`, name: titleOf(tag) })),
+          ...fields.map((tag) => ({ key: `field ${tag}`, name: titleOf(tag) })),
           ...measures.map(({ key, field, name }, at) => ({
             key,
             name,
@@ -57,9 +57,11 @@
       >
         {#snippet row(row)}
           {const terms = $derived(tags.map((tag, at) => term(tag, row.values[at]!)))}
-          {#each tags as tag, at (tag)}
+          {#each fields as tag, at (tag)}
             <td class="value" title={row.values[at]}>
-              <a href={narrowed(terms, { view: undefined })}>{row.values[at] || "(none)"}</a>
+              <a href={narrowed(terms, { view: undefined })} data-count={row.count}>
+                {row.values[at] || "(none)"}
+              </a>
             </td>
           {/each}
           {#each measures as { key, field, format }, at (key)}

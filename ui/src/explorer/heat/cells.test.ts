@@ -46,4 +46,5 @@ test("powers of ten are labeled, unless their labels would overlap", () => {
   expect(labeledRows(MAP, AREA)).toEqual([2, 1, 0]);
   const edges = [1, 10, 18, 32, 56, 100, 178, 316, 562];
   expect(labeledRows({ ...MAP, edges }, AREA)).toEqual([5, 1]);
+  expect(labeledRows({ ...MAP, edges: [18, 32, 56, 100, 178] }, AREA)).toEqual([3, 2, 1, 0]);
 });

@@ -76,12 +76,17 @@ export function cellBox({ times, width, edges }: Heat, [first, last]: [Cell, Cel
   };
 }
 
-/** The rows with an axis label: those whose lower bound is a power of ten, if the label above leaves room. */
+/**
+ * The rows with an axis label, if the label above leaves room: those whose lower bound is a power of ten, or
+ * any if the axis has fewer than two of those.
+ */
 export function labeledRows(heat: Heat, area: Area): number[] {
+  const isRound = (edge: number) => Number.isInteger(Math.log10(edge));
+  const isShort = heat.edges.slice(0, -1).filter(isRound).length < 2;
   const rows: number[] = [];
   for (let row = heat.edges.length - 2; row >= 0; row--) {
     const hasRoom = ((rows.at(-1) ?? Infinity) - row) * rowHeight(heat, area) >= LABEL_HEIGHT;
-    if (hasRoom && Number.isInteger(Math.log10(heat.edges[row]!))) rows.push(row);
+    if (hasRoom && (isShort || isRound(heat.edges[row]!))) rows.push(row);
   }
   return rows;
 }

@@ -7,6 +7,7 @@
   let { signal, sql }: { signal: Signal; sql?: string } = $props();
 
   const language = $derived(signal === LOGS ? "LogQL" : "TraceQL");
+  const selection = $derived(view.keeping("filter", "pattern", "box"));
   const choice = (name: string, page: string, parameters: Record<string, string | undefined>) => ({
     name,
     href: view.link(`/${page}`, parameters),
@@ -17,8 +18,8 @@
 <SegmentedControl
   label="Query language"
   choices={[
-    choice("Filter", signal.name, { filter: view.filter }),
-    choice("SQL", "console", { sql }),
-    choice(language, language.toLowerCase(), { filter: view.filter, signal: signal.name }),
+    choice("Filter", signal.name, selection),
+    choice("SQL", "console", { sql, dropped: selection.dropped }),
+    choice(language, language.toLowerCase(), { ...selection, signal: signal.name }),
   ]}
 />

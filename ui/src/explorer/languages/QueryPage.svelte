@@ -1,4 +1,4 @@
-<!-- The explorer in TraceQL or LogQL. Until it is edited, the query is a translation of the filter. -->
+<!-- The explorer in TraceQL or LogQL. Until it is edited, the query is a translation of the selection. -->
 <script lang="ts">
   import { onMount, untrack } from "svelte";
 
@@ -6,7 +6,7 @@
   import ChartPanel from "../../shared/charts/ChartPanel.svelte";
   import { createEditor, type Editor } from "../../shared/controls/editor";
   import Table from "../../shared/controls/Table.svelte";
-  import { duration, preciseTime } from "../../shared/format";
+  import { duration, listTimes, period } from "../../shared/format";
   import Empty from "../../shared/page/Empty.svelte";
   import Heading from "../../shared/page/Heading.svelte";
   import Panel from "../../shared/page/Panel.svelte";
@@ -14,6 +14,7 @@
   import { clock } from "../../shared/state/clock.svelte";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
+  import { parseBox } from "../box";
   import { traceLink } from "../links";
   import { translate } from "../list/list";
   import SavedViews from "../SavedViews.svelte";
@@ -27,15 +28,25 @@
     : { name: "TraceQL", example: "{ status = error && duration > 1s }", run: runTraceQL };
   const signal = isLogs ? LOGS : view.get("signal") === "requests" ? REQUESTS : SPANS;
 
+  const pattern = $derived(isLogs ? view.get("pattern") : "");
+  const boxText = $derived(view.get("box"));
+  const box = $derived(parseBox(boxText));
+  /** These languages have no conditions on the time. */
+  const boxTime = $derived(box?.from && box.to ? { from: box.from, to: box.to } : undefined);
+
   const translation = createResource(
-    (abort) => translate({ signal, time: view.time, filter: view.filter, columns: signal.columns }, abort),
+    (abort) =>
+      translate(
+        { signal, time: view.time, filter: view.filter, pattern, box, columns: signal.columns },
+        abort,
+      ),
     { live: false },
   );
   const query = $derived(view.get("q") || translation.data?.query || "");
   const found = createResource(
     async (abort) => {
       // Until it has been translated, there is no query.
-      const pending = query ? run(query, clock.range(view.time), abort) : undefined;
+      const pending = query ? run(query, boxTime ?? clock.range(view.time), abort) : undefined;
       // Another query's result must not stay under an error.
       untrack(() => (found.data = undefined));
       return pending;
@@ -82,10 +93,17 @@
   {:else if view.get("q") && view.selector}
     <p class="quiet">An edited query runs as written, whatever the environment and namespace.</p>
   {/if}
+  {#if boxTime}
+    <p class="quiet">
+      Only the time that was selected in the chart: {period(boxTime, preferences.zone)}.
+      <a href={view.linkHere({ box: undefined })}>Clear selection</a>
+    </p>
+  {/if}
   {#if translation.failure}<ResourceView of={translation}>{#snippet children()}{/snippet}</ResourceView>{/if}
   <ResourceView of={found}>
     {#snippet children(result)}
       {const { rows, times, series } = $derived(result!)}
+      {const when = $derived(listTimes(rows, preferences.zone))}
       {#if series.length}
         <ChartPanel
           title="{series.length} series"
@@ -118,7 +136,7 @@
                   .map((pair) => pair.join("="))
                   .join("  "),
               )}
-              <td class="quiet">{preciseTime(row.time, preferences.zone)}</td>
+              <td class="quiet">{when(row.time)}</td>
               <td class="roomy">{row.service}</td>
               {#if isLogs}
                 <td class="text code" title={labels}>{row.text}</td>

@@ -4,7 +4,7 @@
   import Copy from "../../shared/controls/Copy.svelte";
   import { isTag, term } from "../../shared/filter/filter";
   import Value from "../../shared/filter/Value.svelte";
-  import { bytes, dateTime, duration, preciseTime } from "../../shared/format";
+  import { bytes, date, duration, preciseTime } from "../../shared/format";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { around } from "../../shared/state/url";
@@ -12,6 +12,7 @@
   import { excluding, narrowed, toggled, traceLink } from "../links";
   import { LOGS, requestTitle, type Selection } from "../signals";
   import { loadDetails } from "./list";
+  import SpanEvents from "./SpanEvents.svelte";
 
   let { selection, id, columns }: { selection: Selection; id: string; columns: string[] } = $props();
 
@@ -70,7 +71,7 @@
       {#if row}
         {const { time, trace, fields, body, events } = $derived(row)}
         <p class="quiet">
-          {dateTime(time / 1e6, preferences.zone).slice(0, 10)}
+          {date(time / 1e6, preferences.zone)}
           {preciseTime(time, preferences.zone)}
         </p>
         {#if body !== undefined}<pre>{body}</pre>{/if}
@@ -142,12 +143,7 @@
             </div>
           {/each}
         </dl>
-        {#each events as { name, attributes = { } }, at (at)}
-          <h3>Event: {name}</h3>
-          <pre>{Object.entries(attributes)
-              .map(([key, value]) => `${key}: ${value}`)
-              .join("\n")}</pre>
-        {/each}
+        <SpanEvents {events} />
       {:else}
         <p class="quiet">This row does not match the filter, or is no longer stored.</p>
       {/if}
@@ -181,10 +177,6 @@
   .head button {
     padding: 2px 8px;
     color: var(--quiet);
-  }
-  h3 {
-    margin-top: 12px;
-    font-size: 13px;
   }
   pre {
     margin: 8px 0 0;

@@ -2,25 +2,28 @@
 <script lang="ts">
   import Dropdown from "../../shared/controls/Dropdown.svelte";
   import { csv, download } from "../../shared/csv";
-  import { DOWNLOAD_ROWS_MAX, loadPage, partsOf, type Listing } from "./list";
+  import { DOWNLOAD_ROWS_MAX, loadDownload, partsOf, type Listing } from "./list";
 
   let { listing }: { listing: Listing } = $props();
 
-  let status = $state("");
+  /** It is about one list, and disappears with that. */
+  let status = $derived.by(() => (void listing, ""));
 
   async function save(format: "csv" | "json") {
-    const all = { ...listing, start: undefined };
+    const all = listing;
     status = "Loading …";
     try {
-      const { entries, next } = await loadPage(all, undefined, DOWNLOAD_ROWS_MAX);
+      const { entries, hasMore } = await loadDownload(all);
       const rows = entries.map(({ time, values }) => ({ time: isoTime(time), ...values }));
       const columns = ["time", ...partsOf(all.columns)].map((name) => ({ name }));
       const text = format === "csv" ? csv({ columns, rows: rows.map(Object.values) }) : JSON.stringify(rows);
       download(`${all.signal.name}.${format}`, text, format === "csv" ? "text/csv" : "application/json");
       const count = rows.length.toLocaleString("en");
-      status = next
+      status = hasMore
         ? `Only the first ${count} rows were saved. Use SQL for more.`
-        : `Saved all ${count} rows.`;
+        : rows.length === 1
+          ? "Saved 1 row."
+          : `Saved all ${count} rows.`;
     } catch (error) {
       status = `Failed: ${(error as Error).message}`;
     }

@@ -7,7 +7,7 @@
 
   import { nextOrder } from "../../shared/controls/table";
   import VirtualList from "../../shared/controls/VirtualList.svelte";
-  import { clockTime, dateTime, preciseTime } from "../../shared/format";
+  import { clockTime, date, dateTime, needsDates, preciseTime } from "../../shared/format";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { traceLink } from "../links";
@@ -95,6 +95,12 @@
       : tag !== "response_result" || shown.entries.every(({ values }) => values.protocol === "DNS"));
   const tags = $derived(columns.filter(isUseful));
   const hasTraces = $derived(shown.entries.some(({ trace }) => trace));
+  const hasDates = $derived(
+    needsDates(
+      shown.entries.map(({ time }) => time),
+      preferences.zone,
+    ),
+  );
   const onPhones = $derived(tags.filter((tag) => ON_PHONES.includes(tag)));
   const widths = (tags: string[]) => tags.map((tag) => WIDTHS.get(tag) ?? "minmax(60px, 1fr)").join(" ");
   const classOf = (tag: string) => ({
@@ -131,9 +137,9 @@
   onpointermove={aim}
   onfocusin={look}
   onfocusout={() => setTimeout(look)}
-  style:--wide="88px {widths(tags)}
+  style:--wide="{hasDates ? 168 : 88}px {widths(tags)}
   {hasTraces ? '36px' : ''}"
-  style:--narrow="60px {widths(onPhones).replace('140px', '0')}"
+  style:--narrow="{hasDates ? 104 : 60}px {widths(onPhones).replace('140px', '0')}"
 >
   {#if (isScrolled || isReading || opened) && fresh}
     <div class="fresh"><button class="main" onclick={release}>↑ {fresh} new</button></div>
@@ -165,6 +171,10 @@
       {const href = $derived(link(entry))}
       <span role="cell" title={dateTime(entry.time / 1e6, preferences.zone)}>
         <a {href} class="quiet">
+          {#if hasDates}
+            {const day = $derived(date(entry.time / 1e6, preferences.zone))}
+            <span class="roomy">{day.slice(0, 5)}</span>{day.slice(5)}
+          {/if}
           {clockTime(entry.time / 1e6, preferences.zone)}<small class="roomy">
             {preciseTime(entry.time, preferences.zone).slice(-4)}
           </small>

@@ -7,7 +7,7 @@
   import { clock } from "../../shared/state/clock.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { LOGS } from "../signals";
-  import { loadPage, type Listing, type Page } from "./list";
+  import { loadPage, previousStart, type Listing, type Page } from "./list";
   import RowList from "./RowList.svelte";
   import { loadTail, type TailPage } from "./tail";
 
@@ -46,6 +46,13 @@
     const page: Page = await (isLive ? follow(own, key, signal) : loadPage({ ...own, around: line }, signal));
     return { ...page, key, order, marks, columns: own.columns };
   });
+  const previous = createResource(
+    async (signal) => {
+      const { start } = wanted;
+      return { of: start, start: start && (await previousStart(wanted, signal)) };
+    },
+    { live: false },
+  );
   $effect(() => {
     if (!isLive) return;
     const poll = () => found.isLoading || clock.isPaused || document.hidden || (polls += 1);
@@ -60,6 +67,9 @@
     {#if listing.start || line}
       <p class="paging">
         <a href={view.linkHere({ start: undefined, line: undefined, moment: undefined })}>First page</a>
+        {#if listing.start && previous.data?.of === listing.start}
+          <a href={view.linkHere({ start: previous.data.start, row: undefined })}>Previous page</a>
+        {/if}
         {#if newer}<a href={view.linkHere({ line: newer, moment: undefined })}>Newer</a>{/if}
       </p>
     {/if}

@@ -5,6 +5,7 @@ import type { Schema } from "../../shared/api/types";
 import { decolorized } from "../logs/logs";
 import { selectionRequest } from "../request";
 import { LOGS, REQUESTS, type Selection, type Signal } from "../signals";
+import type { SpanEvent } from "./events";
 
 /** The longest list for which the node finds the other side of each request. */
 export const DOWNLOAD_ROWS_MAX = 10_000;
@@ -83,6 +84,21 @@ export async function loadPage(listing: Listing, abort?: AbortSignal, limit?: nu
   };
 }
 
+/** The `start` of the page before this one: the list is read backward from here. None means the first page. */
+export async function previousStart(listing: Listing, abort: AbortSignal) {
+  const order = listRequest(listing).order || "-time";
+  const reversed = order.startsWith("-") ? order.slice(1) : `-${order}`;
+  return (await loadPage({ ...listing, order: reversed, columns: [] }, abort)).next;
+}
+
+/** The first rows of a list, and whether it has more. */
+export async function loadDownload(listing: Listing) {
+  const { entries, next } = await loadPage({ ...listing, start: undefined }, undefined, DOWNLOAD_ROWS_MAX);
+  // After this many rows, the next page starts at the last of them.
+  const rest = next ? await loadPage({ ...listing, start: next, columns: [] }, undefined, 1) : undefined;
+  return { entries, hasMore: Boolean(rest?.next) };
+}
+
 /** The list in SQL, and in TraceQL or LogQL. */
 export const translate = (listing: Listing, abort: AbortSignal) =>
   explore("translation", listRequest(listing), abort);
@@ -95,6 +111,6 @@ export async function loadDetails(selection: Selection, id: string, abort: Abort
     ...row,
     fields: new Map(row.fields.map(({ name, value }) => [name, value])),
     body: selection.signal === LOGS ? decolorized(row.body ?? "") : undefined,
-    events: row.events as { name: string; attributes?: Record<string, unknown> }[],
+    events: row.events as SpanEvent[],
   };
 }

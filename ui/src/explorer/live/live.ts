@@ -38,6 +38,15 @@ export function liveRequest(call: Call, key: string): Entry {
   };
 }
 
+/**
+ * Adds a further observation of a request to its entry. Only the client's own host knows its service, and
+ * likewise for the server: the others see an address, and name the host that has it.
+ */
+export function withObservation(entry: Entry, { observation_point: point, from, to }: Call): Entry {
+  const named = point === "c-p" ? { client: from } : point === "s-p" ? { server: to } : undefined;
+  return named ? { ...entry, values: { ...entry.values, ...named } } : entry;
+}
+
 /** What finds the stored row of a live request; undefined for other IDs. */
 export function liveKey(id: string): Schema["LiveRequestKey"] | undefined {
   const found = /^live-(\d+)-(\d+)-(\d+)-(\d+)$/.exec(id);

@@ -5,8 +5,9 @@ import { untrack } from "svelte";
 import { ApiError, open } from "../../shared/api/client";
 import { session } from "../../shared/api/session.svelte";
 import type { Schema } from "../../shared/api/types";
+import { clock } from "../../shared/state/clock.svelte";
 import type { Entry } from "../list/list";
-import { identity, liveRequest, type Call } from "./live";
+import { identity, liveRequest, withObservation, type Call } from "./live";
 
 const ROWS_MAX = 2_000;
 /** Number of recent requests to remember (a few seconds' worth) for deduplicating observations. */
@@ -23,8 +24,9 @@ export class Tail {
   failure = $state.raw<ApiError>();
   /** Warning about dropped requests or unreachable nodes. */
   note = $state("");
-  #known = new Set<string>();
-  #new: Entry[] = [];
+  /** The latest requests by their identity, the oldest first. */
+  #known = new Map<string, Entry>();
+  #hasChanged = false;
   #count = 0;
 
   /** Handles one line of the stream. */
@@ -38,18 +40,17 @@ export class Tail {
     }
     if (!("time" in parsed)) return;
     const call: Call = parsed;
-    const key = identity(call);
-    if (key && this.#known.has(key)) return;
-    if (key) this.#known.add(key);
-    if (this.#known.size > SEEN_MAX) this.#known = new Set([...this.#known].slice(SEEN_MAX / 2));
-    this.#new.push(liveRequest(call, `${this.#count++}`));
-    if (this.#new.length > ROWS_MAX) this.#new.shift();
+    const key = identity(call) ?? `${this.#count}`;
+    const known = this.#known.get(key);
+    this.#known.set(key, known ? withObservation(known, call) : liveRequest(call, `${this.#count++}`));
+    if (this.#known.size > SEEN_MAX) this.#known = new Map([...this.#known].slice(SEEN_MAX / 2));
+    this.#hasChanged = true;
   }
 
   #show() {
-    if (!this.#new.length) return;
-    this.rows = [...this.#new.reverse(), ...this.rows].slice(0, ROWS_MAX);
-    this.#new = [];
+    if (!this.#hasChanged || clock.isPaused) return;
+    this.rows = [...this.#known.values()].slice(-ROWS_MAX).reverse();
+    this.#hasChanged = false;
   }
 
   async #read(filter: string, signal: AbortSignal) {

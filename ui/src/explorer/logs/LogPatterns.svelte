@@ -60,7 +60,7 @@
           </td>
           <td class="roomy"><Value tag="service" value={row.service} /></td>
           <td class="pattern code" title={row.pattern}>
-            <a href={lines(row)}>
+            <a href={lines(row)} data-count={row.count}>
               {#each (row.pattern || "(empty)").split(WILDCARD) as part, at (at)}{#if at}<mark>
                     *
                   </mark>{/if}{part}{/each}

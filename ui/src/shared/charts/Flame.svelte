@@ -8,6 +8,7 @@
   import {
     boxAt,
     depthWithin,
+    extent,
     find,
     firstEndingAfter,
     neighbor,
@@ -47,7 +48,7 @@
   let current = $state.raw<BoxPosition<B>>();
   let pointer = $state({ x: 0, y: 0 });
 
-  const whole = $derived({ from: rows[0]?.[0]?.from ?? 0, to: rows[0]?.at(-1)?.to ?? 1 });
+  const whole = $derived(extent(rows));
   const top = $derived(zoomed ? find(rows, zoomed) : undefined);
   const range = $derived(top ? top.box : whole);
   const scale = $derived(width / (range.to - range.from || 1));
@@ -121,7 +122,9 @@
     return place < depth ? boxAt(rows, place, range.from + pointer.x / scale) : undefined;
   }
 
-  const show = (place?: BoxPosition<B>) => place && zoom(place.depth === 0 ? "" : place.box.id);
+  const isWhole = ({ box, depth }: BoxPosition<B>) =>
+    depth === 0 && box.from === whole.from && box.to === whole.to;
+  const show = (place?: BoxPosition<B>) => place && zoom(isWhole(place) ? "" : place.box.id);
 
   function pressed(event: KeyboardEvent) {
     if (event.key.startsWith("Arrow")) {

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { boxAt, depthWithin, find, neighbor } from "./flame";
+import { boxAt, depthWithin, extent, find, neighbor } from "./flame";
 
 const box = (name: string, from: number, to: number) => ({ id: name, name, from, to, color: "" });
 const rows = [
@@ -29,4 +29,11 @@ test("arrow keys move to the parent, the widest child and adjacent boxes", () =>
   expect(name(neighbor(rows, left, "ArrowDown"))).toBe("large");
   expect(name(neighbor(rows, left, "ArrowRight"))).toBe("right");
   expect(neighbor(rows, left, "ArrowLeft")).toBeUndefined();
+});
+
+test("a box that follows its parent is drawn, and reached by keyboard", () => {
+  const late = [[box("root", 0, 100)], [box("consumer", 1_000, 5_000)]];
+  expect(extent(late)).toEqual({ from: 0, to: 5_000 });
+  expect(name(neighbor(late, find(late, "root")!, "ArrowDown"))).toBe("consumer");
+  expect(name(neighbor(late, find(late, "consumer")!, "ArrowUp"))).toBe("root");
 });

@@ -41,6 +41,16 @@ export function boxAt<B extends Box>(
   return box && box.from <= point ? { box, depth } : undefined;
 }
 
+/** The range that has all boxes. In a trace, a child may outlast its parent. */
+export function extent(rows: Rows<Box>): { from: number; to: number } {
+  const filled = rows.filter((row) => row.length);
+  if (!filled.length) return { from: 0, to: 1 };
+  return {
+    from: Math.min(...filled.map((row) => row[0]!.from)),
+    to: Math.max(...filled.map((row) => row.at(-1)!.to)),
+  };
+}
+
 export function find<B extends Box>(rows: Rows<B>, id: string): BoxPosition<B> | undefined {
   for (const [depth, row] of rows.entries()) {
     const box = row.find((box) => box.id === id);
@@ -66,9 +76,14 @@ export function neighbor<B extends Box>(
   { box, depth }: BoxPosition<B>,
   key: string,
 ): BoxPosition<B> | undefined {
-  if (key === "ArrowUp") return boxAt(rows, depth - 1, box.from);
+  if (key === "ArrowUp") {
+    const above = rows[depth - 1]?.findLast(({ from }) => from <= box.from);
+    return above && { box: above, depth: depth - 1 };
+  }
   if (key === "ArrowDown") {
-    const below = (rows[depth + 1] ?? []).filter(({ from, to }) => from >= box.from && to <= box.to);
+    // Asynchronous work may follow its parent.
+    const end = rows[depth]!.find(({ from }) => from > box.from)?.from ?? Infinity;
+    const below = (rows[depth + 1] ?? []).filter(({ from }) => from >= box.from && from < end);
     const [widest] = below.toSorted((a, b) => b.to - b.from - (a.to - a.from));
     return widest && { box: widest, depth: depth + 1 };
   }

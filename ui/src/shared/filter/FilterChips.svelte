@@ -4,7 +4,7 @@
   import { createResource } from "../api/resource.svelte";
   import { SELECTOR_TAGS } from "../state/url";
   import { view } from "../state/view.svelte";
-  import { term, type Scope } from "./filter";
+  import { phrase, term, type Scope } from "./filter";
 
   /** Without a scope, the page has no filter. */
   let { scope }: { scope?: Scope } = $props();
@@ -13,8 +13,8 @@
     live: false,
   });
   const terms = $derived(found.data ?? []);
-  function without(at: number) {
-    const others = terms.toSpliced(at, 1).map(({ text }) => text);
+  function replaced(at: number, ...added: string[]) {
+    const others = terms.map(({ text }) => text).toSpliced(at, 1, ...added);
     return view.linkHere({ filter: others.join(" ") || undefined });
   }
 </script>
@@ -28,7 +28,10 @@
 {#each SELECTOR_TAGS.filter((tag) => view.get(tag)) as tag (tag)}
   {@render chip(term(tag, view.get(tag)), view.linkHere({ [tag]: undefined }))}
 {/each}
-{#each terms as { text }, at (`${at} ${text}`)}{@render chip(text, without(at))}{/each}
-{#each terms.filter(({ problem }) => problem) as { text, problem }, at (at)}
-  <span class="warn" role="status">Ignoring {text}: {problem}.</span>
+{#each terms as { text }, at (`${at} ${text}`)}{@render chip(text, replaced(at))}{/each}
+{#each terms as { text, problem }, at (at)}
+  {#if problem}
+    <span class="warn" role="status">Ignoring {text}: {problem}.</span>
+    <a href={replaced(at, phrase(text))}>Search for this text</a>
+  {/if}
 {/each}

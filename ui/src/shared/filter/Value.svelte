@@ -9,17 +9,19 @@
     tag: string;
     value: string;
     page?: string;
+    /** Further parameters of that page. */
+    parameters?: Record<string, string | undefined>;
     /** Shown instead of the value. */
     children?: Snippet;
   }
-  let { tag, value, page, children }: Props = $props();
+  let { tag, value, page, parameters, children }: Props = $props();
 
   const filter = $derived(withTerm(view.filter, term(tag, value)));
 </script>
 
 {#if value}
   <a
-    href={page ? view.link(page, { filter }) : view.linkHere({ filter })}
+    href={page ? view.link(page, { ...parameters, filter }) : view.linkHere({ filter })}
     title="Filter by {term(tag, value)}"
   >
     {#if children}{@render children()}{:else}{value}{/if}

@@ -18,3 +18,7 @@ test("only whole terms are found in a filter", () => {
   expect(withTerm(withTerm("-b=c b=cd", "b=c"), "b=c")).toBe("-b=c b=cd b=c");
   expect(withoutTerm("-b=c b=c b=cd", "b=c")).toBe("-b=c b=cd");
 });
+
+test("a clicked protocol does not select those that start like it", () => {
+  expect(term("protocol", "HTTP")).toBe('protocol="HTTP"');
+});

@@ -15,12 +15,15 @@ export const isTag = (name: string) => /^[a-z][a-z0-9_]*(\.[\w./-]+)?$/i.test(na
 export const isTraceId = (text: string) =>
   /^([\da-f]{16}|[\da-f]{32}|[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|\d{13,}(-\d+){6})$/i.test(text);
 
-/** Quotes a value if needed. */
-export const literal = (value: string) =>
-  /^$|^[=~'‘“]|[\s",]/.test(value) ? `"${value.replace(/["\\]/g, "\\$&")}"` : value;
+/** A text in quotes. On its own, that is a search for it. */
+export const phrase = (text: string) => `"${text.replace(/["\\]/g, "\\$&")}"`;
 
-/** Builds a `tag=value` term. */
-export const term = (tag: string, value: string) => `${tag}=${literal(value)}`;
+/** Quotes a value if needed. */
+export const literal = (value: string) => (/^$|^[=~'‘“]|[\s",]/.test(value) ? phrase(value) : value);
+
+/** Builds a `tag=value` term, for exactly that value. Without quotes, `protocol=HTTP` includes HTTP2. */
+export const term = (tag: string, value: string) =>
+  `${tag}=${(tag === "protocol" ? phrase : literal)(value)}`;
 
 /** Adds a term to a filter unless it is there already. */
 export const withTerm = (filter: string, added: string) =>

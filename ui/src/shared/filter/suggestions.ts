@@ -1,7 +1,7 @@
 /** Completion of tag names and values in the filter. */
 
 import { explore, pageRequest } from "../api/page";
-import type { Schema } from "../api/types";
+import type { ResponseOf, Schema } from "../api/types";
 import type { Time } from "../state/url";
 import type { Scope } from "./filter";
 
@@ -16,10 +16,10 @@ export interface Caret {
 const SHOWN_MAX = 12;
 
 /** Finding the attributes that are in use takes a query, so it is done once. */
-const cache = new Map<Scope, Promise<Suggestion[]>>();
+const cache = new Map<Scope, Promise<ResponseOf<"explore_fields">>>();
 
-export function fieldNames(scope: Scope): Promise<Suggestion[]> {
-  const known = cache.get(scope) ?? explore("fields", { scope }).then(({ fields }) => fields);
+export function fieldNames(scope: Scope) {
+  const known = cache.get(scope) ?? explore("fields", { scope });
   cache.set(scope, known);
   known.catch(() => cache.delete(scope));
   return known;
@@ -31,5 +31,5 @@ export const complete = ({ before, after }: Caret, scope: Scope, time: Time, sig
 /** All names that start with a text. */
 export async function namesLike(typed: string, scope: Scope): Promise<Suggestion[]> {
   const isOffered = ({ label }: Suggestion) => label.startsWith(typed.toLowerCase()) && !/_str$/.test(label);
-  return (await fieldNames(scope)).filter(isOffered).slice(0, SHOWN_MAX);
+  return (await fieldNames(scope)).fields.filter(isOffered).slice(0, SHOWN_MAX);
 }

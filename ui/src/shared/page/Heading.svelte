@@ -4,6 +4,7 @@
 
   import FilterBox from "../filter/FilterBox.svelte";
   import FilterChips from "../filter/FilterChips.svelte";
+  import { DROPPED } from "../state/url";
   import { view } from "../state/view.svelte";
   import Origin from "./Origin.svelte";
   import { pageAt } from "./pages";
@@ -33,6 +34,9 @@
     <p class="chips">
       <FilterChips scope={hasFilter ? scope : undefined} />
     </p>
+  {/if}
+  {#if view.get(DROPPED)}
+    <p class="chips quiet" role="status">Not applied to this page: {view.get(DROPPED)}.</p>
   {/if}
 </div>
 

@@ -2,6 +2,7 @@
 <script lang="ts">
   import { pastTime } from "../format";
   import { preferences } from "../state/preferences.svelte";
+  import { around } from "../state/url";
   import { view } from "../state/view.svelte";
 
   const origin = $derived(view.get("origin"));
@@ -10,7 +11,9 @@
 
 {#if origin && moment > 0 && moment < 1e11}
   <p>
-    <a href={view.link(`/trace/${encodeURIComponent(origin)}`, { span: origin, from: "", to: "" })}>
+    <a
+      href={view.link(`/trace/${encodeURIComponent(origin)}`, { span: origin, ...around(moment * 1e6, 300) })}
+    >
       ← Back to the span
     </a>
     <span class="quiet">at {pastTime(moment, preferences.zone)}, the dashed line in charts</span>

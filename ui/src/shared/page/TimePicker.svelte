@@ -84,6 +84,7 @@
         <label>From <input type="datetime-local" step="1" required bind:value={from} /></label>
         <label>To <input type="datetime-local" step="1" required bind:value={to} /></label>
         <button class="main" disabled={!(seconds(from) < seconds(to))}>Apply</button>
+        {#if seconds(from) >= seconds(to)}<p role="status">The end must be after the start.</p>{/if}
       </form>
       <p>
         Time zone:

@@ -8,6 +8,9 @@ export const DEFAULT_TIME: Time = { last: 900 };
 /** The side bar's selector. Each is a tag of the filter, and a URL parameter that every link carries over. */
 export const SELECTOR_TAGS = ["environment", "namespace"] as const;
 
+/** What the previous page was limited to, and this one is not. Its heading says so. */
+export const DROPPED = "dropped";
+
 /** The parameters that decide which rows a list has. `start` and `row` are positions in it. */
 const SELECTING = [
   "filter",
@@ -76,7 +79,7 @@ export function changed(
   }
   // A later page of another selection would hide that selection's first rows.
   if (SELECTING.some((name) => result.get(name) !== parameters.get(name))) {
-    for (const name of ["start", "row"]) if (!changes[name]) result.delete(name);
+    for (const name of ["start", "row", DROPPED]) if (!changes[name]) result.delete(name);
   }
   return result;
 }

@@ -5,9 +5,17 @@
 
 import { term, withoutTerm } from "../filter/filter";
 import { BASE } from "./base";
-import { changed, readTime, SELECTOR_TAGS, timeParameters, type Time } from "./url";
+import { changed, DROPPED, readTime, SELECTOR_TAGS, timeParameters, type Time } from "./url";
 
 type Changes = Record<string, string | undefined>;
+
+/** The parameters that limit a page besides its time range and the selector, and how to describe them. */
+const SELECTION = {
+  filter: (text: string) => `the filter ${text}`,
+  pattern: (text: string) => `the pattern ${text}`,
+  box: () => "the selection in the chart",
+  q: () => "the edited query",
+};
 
 class View {
   #url = $state.raw(new URL(location.href));
@@ -63,6 +71,17 @@ class View {
     const all = { ...timeParameters(this.time), ...selected, ...parameters };
     const query = this.#changed(new URLSearchParams(), all).toString();
     return BASE + (query ? `${path}?${query}` : path);
+  }
+
+  /** The parameters for a link that keeps these parts of the selection, and lists the others as dropped. */
+  keeping(...kept: (keyof typeof SELECTION)[]): Changes {
+    const lost = Object.entries(SELECTION).filter(
+      ([name]) => this.get(name) && !kept.some((it) => it === name),
+    );
+    return {
+      ...Object.fromEntries(kept.map((name) => [name, this.get(name)])),
+      [DROPPED]: lost.map(([name, describe]) => describe(this.get(name))).join(", "),
+    };
   }
 
   /** URL of the current page with some parameters changed. */
