@@ -84,7 +84,7 @@ export async function loadPage(listing: Listing, abort?: AbortSignal, limit?: nu
   };
 }
 
-/** The `start` of the page before this one: the list is read backward from here. None means the first page. */
+/** The `start` of the previous page, found by reading backward. None means the first page. */
 export async function previousStart(listing: Listing, abort: AbortSignal) {
   const order = listRequest(listing).order || "-time";
   const reversed = order.startsWith("-") ? order.slice(1) : `-${order}`;

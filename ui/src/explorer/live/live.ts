@@ -43,8 +43,10 @@ export function liveRequest(call: Call, key: string): Entry {
  * likewise for the server: the others see an address, and name the host that has it.
  */
 export function withObservation(entry: Entry, { observation_point: point, from, to }: Call): Entry {
-  const named = point === "c-p" ? { client: from } : point === "s-p" ? { server: to } : undefined;
-  return named ? { ...entry, values: { ...entry.values, ...named } } : entry;
+  const values = { ...entry.values };
+  if (point === "c-p") values.client = from;
+  if (point === "s-p") values.server = to;
+  return { ...entry, values };
 }
 
 /** What finds the stored row of a live request; undefined for other IDs. */
