@@ -5,7 +5,7 @@ import { after, afterEach, before, beforeEach, test } from "node:test";
 
 import AxeBuilder from "@axe-core/playwright";
 
-import { attributes, nanos, rangeFrom, SECONDS, send, service, span, times } from "./seed.js";
+import { attributes, line, nanos, rangeFrom, SECONDS, send, service, span, times } from "./seed.js";
 import { launchBrowser, startNode, waitFor } from "./support.js";
 
 let browser, context, page, node, url, start, browserErrors;
@@ -43,6 +43,8 @@ before(async () => {
     },
   ]);
   await send(url, "/v1/traces", ["Spans", "spans"], [[service("orders"), spans.flat()]]);
+  const lines = times(SECONDS, (n) => line((start + n) * 1_000, "tick"));
+  await send(url, "/v1/logs", ["Logs", "logRecords"], [[service("orders"), lines]]);
   const metrics = ["eu", "us"].flatMap((region) => [
     gauge("heap", { region }, () => 2 ** 30),
     gauge("alive", { region }, (seconds) => Number(region === "eu" || seconds < 300)),
@@ -141,6 +143,7 @@ test("a draft survives another draft, a new panel, Escape and a reload", async (
   const form = page.getByRole("dialog", { name: "Panel", exact: true });
   await form.getByLabel("Title", { exact: true }).fill("Typed");
   await form.getByLabel("Menu of Typed").click();
+  await button("Download CSV").waitFor();
   await page.keyboard.press("Escape");
   assert.equal(await page.getByRole("dialog").count(), 1);
   await form.getByLabel("Query", { exact: true }).fill("alive");
@@ -199,6 +202,13 @@ test("a chart of the SQL editor has the same column and buckets on a dashboard",
     await chart(`${metric}. orders: latest ${value}`).waitFor();
     assert.equal(await page.getByText("Parts of this dashboard are ignored").count(), 0);
   }
+});
+
+test("a bar of log lines counts the same time on a dashboard", async () => {
+  await open("/logs");
+  await page.getByRole("img", { name: /^Log volume.*total 600/ }).waitFor();
+  await addToDashboard("Volume");
+  await page.getByRole("img", { name: /^Volume\..*latest 10\b/ }).waitFor();
 });
 
 test("TraceQL's counts are the same on a dashboard", async () => {

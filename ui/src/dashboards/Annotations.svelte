@@ -75,6 +75,9 @@
     align-items: center;
     gap: 6px;
   }
+  input {
+    margin: 0;
+  }
   p {
     align-self: center;
   }

@@ -78,13 +78,30 @@ export function lineColor(color = ""): string | undefined {
   return Object.entries(NAMED).find(([name]) => `${color}`.endsWith(name))?.[1];
 }
 
+function channelsOf(literal: string): [number, number, number] {
+  const parts = literal.startsWith("#")
+    ? literal
+        .match(literal.length < 7 ? /\w/g : /\w\w/g)!
+        .map((digits) => parseInt(digits.padEnd(2, digits), 16))
+    : literal.match(/[\d.]+/g)?.map(Number);
+  const [red = 0, green = 0, blue = 0] = parts ?? [];
+  return [red, green, blue];
+}
+
+/** Thin lines whose RGB values are closer than this look the same. */
+const DISTANCE_MIN = 60;
+
+/** Whether two colors are meant to differ, but hardly do. */
+export function areConfusable(a: string, b: string): boolean {
+  if (a === b || !LITERAL.test(a) || !LITERAL.test(b)) return false;
+  const other = channelsOf(b);
+  return Math.hypot(...channelsOf(a).map((value, at) => value - other[at]!)) < DISTANCE_MIN;
+}
+
 /** The theme's color for the status that a color stands for. Unlike the color itself, it is legible. */
 export function statusColor(color = ""): string | undefined {
   if (!LITERAL.test(color)) return /orange|yellow/.test(color) ? "--warn" : lineColor(color);
-  const parts = color.startsWith("#")
-    ? color.match(color.length < 7 ? /\w/g : /\w\w/g)!.map((digits) => parseInt(digits.padEnd(2, digits), 16))
-    : color.match(/[\d.]+/g)?.map(Number);
-  const [red = 0, green = 0, blue = 0] = parts ?? [];
+  const [red, green, blue] = channelsOf(color);
   if (Math.max(red, green, blue) - Math.min(red, green, blue) < 30) return undefined;
   if (blue >= red && blue >= green) return "--series-1";
   return green > red ? "--good" : green - blue > (red - blue) / 4 ? "--warn" : "--bad";

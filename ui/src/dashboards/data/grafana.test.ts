@@ -50,6 +50,21 @@ test("a second unit gets an axis on the right", () => {
   }
 });
 
+test("a color that looks like an earlier one gives way to the palette", () => {
+  const overrides = Object.entries({ user: "#0A437C", idle: "#052B51", wait: "#890F02" }).map(
+    ([options, fixedColor]) => ({
+      matcher: { id: "byName", options },
+      properties: [{ id: "color", value: { mode: "fixed", fixedColor } }],
+    }),
+  );
+  const { series } = linesOf(
+    { fieldConfig: { overrides } },
+    dataOf({ user: [1], idle: [1], wait: [1] }),
+    new Map(),
+  );
+  expect(series.map(({ color }) => color?.match(/#\w+/)?.[0])).toEqual(["#0A437C", undefined, "#890F02"]);
+});
+
 test("the format heatmap has each bucket's own count, in order", async () => {
   const buckets = [
     ["+Inf", 20],

@@ -1,7 +1,7 @@
 /** Turns a panel's series into the data of a chart or a heat map. */
 
 import type { Axis, Lines, Series } from "../../shared/charts/lines";
-import { configOf, formatOf, lineColor } from "./fields";
+import { areConfusable, configOf, formatOf, lineColor } from "./fields";
 import type { Bindings } from "./interpolate";
 import type { FieldConfig, Panel } from "./model";
 import { inBucketOrder } from "./buckets";
@@ -32,6 +32,7 @@ function axisAmong(axes: Map<string, Axis>, config: FieldConfig): Axis {
 export function linesOf(panel: Panel, data: PanelData, bindings: Bindings): Lines {
   const { times, valuesOf } = aligned(data.series);
   const axes = new Map<string, Axis>();
+  const colors = new Set<string>();
   const series = withNames(panel, data.series).flatMap((one): Series[] => {
     const config = configOf(panel, one, bindings);
     const { displayName: name, color, custom } = config;
@@ -41,12 +42,15 @@ export function linesOf(panel: Panel, data: PanelData, bindings: Bindings): Line
     const [axis, isNegative] = [axisAmong(axes, config), custom?.transform === "negative-Y"];
     // The minimum is that of the values before they are mirrored.
     if (isNegative) axis.min = undefined;
+    const fixed = color?.mode === "fixed" ? `${color.fixedColor}` : "";
+    const isDistinct = ![...colors].some((other) => areConfusable(fixed, other));
+    if (isDistinct) colors.add(fixed);
     return [
       {
         name,
         values: valuesOf(one),
         axis,
-        color: color?.mode === "fixed" ? lineColor(color.fixedColor) : undefined,
+        color: isDistinct ? lineColor(fixed) : undefined,
         isNegative,
         isDashed: ["dash", "dot"].includes(custom?.lineStyle?.fill ?? ""),
         isUnstacked,

@@ -173,8 +173,8 @@
       font-size: 11.5px;
       line-height: 1.3;
     }
-    .several .name {
-      font-size: inherit;
+    .name {
+      font-size: 11.5px;
     }
     .several .track {
       grid-area: 2 / 1 / 3 / 3;

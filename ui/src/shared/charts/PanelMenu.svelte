@@ -52,10 +52,10 @@
   }
 
   function pressed(event: KeyboardEvent) {
-    if (event.key !== "Escape" || !isOpen) return;
+    if (event.key !== "Escape" || !menu.open) return;
     // A dialog around the menu stays open.
     event.preventDefault();
-    isOpen = false;
+    menu.open = false;
     menu.querySelector("summary")?.focus();
   }
 </script>
