@@ -42,7 +42,7 @@
             <Health state="fine" words="Receiving" />
             <b>Data is arriving.</b>
             {#if agents}
-              <a href={view.link("/cluster/agents")}>
+              <a href={view.link("/cluster/agents")} data-count={agents}>
                 {agents.toLocaleString("en")}
                 {agents > 1 ? "agents" : "agent"}
               </a>

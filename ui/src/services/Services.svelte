@@ -118,7 +118,8 @@
       <Findings findings={shown} />
       {#if found.data && shown.length < findings.length}
         <p class="quiet">
-          <a href={view.link("/incidents")}>Problems outside this filter: {findings.length - shown.length}</a>
+          Problems outside this filter: {findings.length - shown.length}.
+          <a href={view.link("/incidents", view.keeping())}>All incidents</a>
         </p>
       {/if}
     {/snippet}

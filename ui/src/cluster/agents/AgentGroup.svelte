@@ -45,7 +45,7 @@
         <span class="quiet">{rules(matches)}</span>
       </div>
       <p>
-        <a href={view.link("/cluster/agents", { group: name })}>
+        <a href={view.link("/cluster/agents", { group: name })} data-count={agents}>
           {agents}
           {agents === 1 ? "agent" : "agents"}
         </a>:

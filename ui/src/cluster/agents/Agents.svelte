@@ -85,6 +85,7 @@
     choices={statuses.map(({ one, title, agents }) => ({
       name: one ? `${one} ${count(agents)}` : "all",
       title,
+      count: one ? agents : undefined,
       href: view.linkHere({ status: one || undefined }),
       isChosen: one === status,
     }))}

@@ -5,13 +5,15 @@
     href: string;
     isChosen: boolean;
     title?: string;
+    /** The number of rows that it opens, if its name has that. */
+    count?: number;
   }
   let { label, choices }: { label: string; choices: Choice[] } = $props();
 </script>
 
 <nav aria-label={label}>
-  {#each choices as { name, href, isChosen, title } (name)}
-    <a {href} {title} aria-current={isChosen ? "true" : undefined}>{name}</a>
+  {#each choices as { name, href, isChosen, title, count } (name)}
+    <a {href} {title} data-count={count} aria-current={isChosen ? "true" : undefined}>{name}</a>
   {/each}
 </nav>
 
