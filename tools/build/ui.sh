@@ -80,6 +80,7 @@ check_ui_in_browser() (
     demo_start
     show_once
     METAFLOW_URL=http://127.0.0.1:$HTTP_PORT METAFLOW_PROGRAM=$CARGO_TARGET_DIR/debug/metaflow \
-        in_ui node --test --test-concurrency=1 tests/{browser,dashboards,editing,login,tasks}.test.js ||
+        in_ui node --test --test-concurrency=1 \
+        tests/{browser,dashboards,editing,exploring,fleet,login,operating,tasks}.test.js ||
         fail "UI browser tests" "see the failures above"
 )

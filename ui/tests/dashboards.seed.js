@@ -4,7 +4,18 @@
  *     node tests/dashboards.seed.js http://127.0.0.1:20416
  */
 
-import { attributes, line, nanos, rangeFrom, SECONDS, send, service, span, times } from "./seed.js";
+import {
+  attributes,
+  line,
+  nanos,
+  rangeFrom,
+  recentStart,
+  SECONDS,
+  send,
+  service,
+  span,
+  times,
+} from "./seed.js";
 
 export const SLOW_STATEMENT = 'SELECT * FROM "orders" WHERE note LIKE $1';
 
@@ -12,7 +23,7 @@ const call = (at, ms, more, isFailed) => ({
   ...span("call", at, ms, { kind: "client", isFailed }),
   attributes: attributes(more),
 });
-const query = (at, ms, text) =>
+export const query = (at, ms, text) =>
   call(at, ms, { "db.system.name": "postgresql", "db.namespace": "shop", "db.query.text": text });
 
 /** The statement that runs least often takes the most time: 20 × 900 ms, against 600 × 2 ms. */
@@ -36,7 +47,7 @@ function traces(start) {
 }
 
 /** A sample every 15 seconds, of the seconds since the start. */
-const gauge = (start, name, labels, valueAt) => ({
+export const gauge = (start, name, labels, valueAt) => ({
   name,
   gauge: {
     dataPoints: times(SECONDS / 15 + 1, (n) => ({
@@ -47,18 +58,24 @@ const gauge = (start, name, labels, valueAt) => ({
   },
 });
 
-/** What agents would report. Sent labels take the place of their tags. */
+/** Sent labels take the place of the tags of an agent's series. */
+export const tagged = (tags) =>
+  Object.fromEntries(Object.entries(tags).map(([name, value]) => [`metaflow_${name}`, value]));
+
+/** What agents would report. */
 function usage(start) {
-  const of = (tags) =>
-    Object.fromEntries(Object.entries(tags).map(([name, value]) => [`metaflow_${name}`, value]));
   const disk = (host, mount, used) =>
     Object.entries({ used, free: 100 - used }).map(([state, size]) => {
-      const labels = { ...of({ host }), system_filesystem_mountpoint: mount, system_filesystem_state: state };
+      const labels = {
+        ...tagged({ host }),
+        system_filesystem_mountpoint: mount,
+        system_filesystem_state: state,
+      };
       return gauge(start, "system_filesystem_usage_bytes", labels, () => size * 1e9);
     });
   const pod = (workload, name, restarts) => {
     const labels = {
-      ...of({ pod: name, pod_group: workload, pod_ns: "shop", host: "web-1" }),
+      ...tagged({ pod: name, pod_group: workload, pod_ns: "shop", host: "web-1" }),
       k8s_pod_name: name,
     };
     return [
@@ -67,10 +84,10 @@ function usage(start) {
       gauge(start, "container_restarts_total", labels, (seconds) => (seconds < 200 ? 0 : restarts)),
     ];
   };
-  const heap = { ...of({ service: "billing", host: "web-1" }), jvm_memory_type: "heap" };
+  const heap = { ...tagged({ service: "billing", host: "web-1" }), jvm_memory_type: "heap" };
   return [
     ...["web-1", "db-1"].map((host) =>
-      gauge(start, "system_uptime_seconds", of({ host }), (seconds) => 7_200 + seconds),
+      gauge(start, "system_uptime_seconds", tagged({ host }), (seconds) => 7_200 + seconds),
     ),
     ...disk("web-1", "/", 40),
     ...disk("db-1", "/", 20),
@@ -90,8 +107,7 @@ const slots = (start) =>
   );
 
 /** Returns the Unix time at which the data begins. */
-export async function seed(url) {
-  const start = Math.floor(Date.now() / 60_000) * 60 - SECONDS - 60;
+export async function seed(url, start = recentStart()) {
   const ms = start * 1_000;
   await send(url, "/v1/traces", ["Spans", "spans"], traces(ms));
   await send(

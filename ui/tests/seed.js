@@ -147,13 +147,15 @@ export function rangeFrom(start) {
   return `from=${iso(start)}&to=${iso(start + SECONDS)}`;
 }
 
-/** Returns the Unix time at which the data begins. */
-export async function seed(url) {
-  const start = Math.floor(Date.now() / 60_000) * 60 - SECONDS - 60;
+/** The Unix time at which data begins that ended a minute ago. */
+export const recentStart = () => Math.floor(Date.now() / 60_000) * 60 - SECONDS - 60;
+
+/** Returns the Unix time at which the data begins. `largeStart` is that of the 500 services. */
+export async function seed(url, start = recentStart(), largeStart = start - SECONDS) {
   await send(url, "/v1/traces", ["Spans", "spans"], traces(start * 1_000));
   await send(url, "/v1/logs", ["Logs", "logRecords"], logs(start * 1_000));
   // One sender may not introduce this many names at once.
-  const large = fleet((start - SECONDS) * 1_000);
+  const large = fleet(largeStart * 1_000);
   for (const at of [0, 1]) {
     await send(
       url,

@@ -48,9 +48,12 @@ export async function startNode({ tokensFile } = {}) {
     directory,
     async start() {
       const program = process.env.METAFLOW_PROGRAM ?? "metaflow";
-      child = spawn(program, ["node", "--config", join(directory, "node.toml")], { stdio: "ignore" });
+      const env = { ...process.env, METAFLOW_TEST_CLOCKS: directory };
+      child = spawn(program, ["node", "--config", join(directory, "node.toml")], { stdio: "ignore", env });
       await waitFor(() => fetch(`${url}/health/ready`).then(({ ok }) => ok));
     },
+    /** Starts the detector and the built-in rules, which otherwise wait for a minute. */
+    endWarmUp: () => writeFile(join(directory, "uptime"), "3600"),
     async kill(signal) {
       if (child.kill(signal)) await once(child, "exit");
     },
