@@ -91,6 +91,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/alerts/preview": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** What a rule's SQL would have returned at each of its evaluations in a time range. */
+        post: operations["preview_rule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/audit": {
         parameters: {
             query?: never;
@@ -1260,7 +1277,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** When each service had its first and its last request. */
+        /** When each service had requests. */
         get: operations["active_services"];
         put?: never;
         post?: never;
@@ -1593,12 +1610,8 @@ export interface components {
         };
         ActiveService: {
             name: string;
+            /** @description When it had requests, the oldest first. The resolution is a minute, or more in long ranges. */
             periods: components["schemas"]["Period"][];
-        };
-        RulePreview: {
-            times: number[];
-            series: { labels: { [key: string]: string }; times: number[]; values: (number | null)[] }[];
-            unit: string;
         };
         AddStore: {
             /** @description The server's shard. Default: that of the responding node. */
@@ -4162,6 +4175,15 @@ export interface components {
             /** @default [] */
             plugins: components["schemas"]["PluginSummary"][];
         };
+        /** @description The rows with the same labels. */
+        PreviewSeries: {
+            labels: {
+                [key: string]: string;
+            };
+            /** @description The evaluations that returned one, and their values. */
+            times: number[];
+            values: (number | null)[];
+        };
         ProfileRequest: {
             /**
              * @description The name of a process or service, or empty for all processes.
@@ -4482,6 +4504,23 @@ export interface components {
         RuleKind: "alerting" | "recording";
         /** @enum {string} */
         RuleLanguage: "promql" | "logql" | "sql" | "check";
+        RulePreview: {
+            partial?: components["schemas"]["Partial"] | null;
+            series: components["schemas"]["PreviewSeries"][];
+            /** @description The evaluations, the oldest first. If all would take too long, these are the latest ones. */
+            times: number[];
+            /** @description That of the column `value`. */
+            unit: string;
+        };
+        RulePreviewRequest: {
+            /** Format: int32 */
+            from: number;
+            /** Format: int32 */
+            interval_seconds: number;
+            sql: string;
+            /** Format: int32 */
+            to: number;
+        };
         RuleStatus: components["schemas"]["AlertRule"] & {
             /** @default [] */
             alerts: components["schemas"]["Alert"][];
@@ -5570,6 +5609,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["AlertChangeResponse"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    preview_rule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RulePreviewRequest"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RulePreview"];
                 };
             };
             /** @description Failure */
