@@ -40,6 +40,8 @@ function spans(at) {
       "http.response.status_code": code,
     });
   const call = span("/charge", at, 30, { kind: "client" });
+  const longCall = span("/send", at, 9, { kind: "client" });
+  const item = (n) => `/item-${`${n}`.replace(/\d/g, (digit) => "ghijklmnop"[digit])}`;
   const asked = times(300, (n) => charge(n, n < 7 ? "GET" : "POST", n < 30 ? 500 : n < 34 ? 404 : 200));
   const reserve = throwing(
     inner("reserve", 90),
@@ -51,8 +53,10 @@ function spans(at) {
     [service("shop"), [order, inner("price", 98), reserve, fan, batch, ...retries]],
     [service("worker"), [span("/consume", at + 1_000, 4_000, { parent: fan })]],
     [service("shopper"), [call]],
+    [service("long-name-".repeat(20)), [longCall]],
+    [service("mail"), [span("/send", at + 1, 5, { parent: longCall })]],
     [service("pay"), [...asked, span("/charge", at + 1, 25, { parent: call })]],
-    [service("store"), times(450, (n) => span(`/item${"abcdefghijklmnopqrstuvwxyz"[n % 26]}`, at + n, 3))],
+    [service("store"), [...times(449, (n) => span(item(n % 220), at + n, 3)), span("/rare", at, 9_000)]],
   ];
 }
 
@@ -282,6 +286,22 @@ test("a pure client is found, and has its outbound requests on the map", async (
     .filter({ hasText: "Service" })
     .click();
   await page.getByRole("heading", { level: 1, name: "shopper" }).waitFor();
+});
+
+test("a rare endpoint is sorted with the others, and a long name hides no column", async () => {
+  await open("service/store?endpoint-sort=-p95");
+  assert.match(await table("Endpoints").getByRole("rowheader").first().innerText(), /\/rare/);
+  await visit("Services");
+  await link(/^long-name/, table("Services")).waitFor();
+  const { x, width } = await page.getByRole("columnheader", { name: "Callers" }).boundingBox();
+  assert.ok(x + width <= 1280, `${x + width}`);
+});
+
+test("a reversed time range says why it cannot be applied", async () => {
+  await open("logs");
+  await page.getByLabel(/^Time: /).click();
+  await page.getByLabel("To", { exact: true }).fill("2020-01-01T00:00:01");
+  await page.getByText("The end must be after the start.").waitFor();
 });
 
 test("millions of requests are drawn from histograms, and facets count the latest", async () => {

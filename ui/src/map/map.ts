@@ -74,7 +74,7 @@ export interface Graph {
 
 /**
  * Builds the graph from the busiest calls, up to the box limit. `onlyErrors` keeps only calls with errors. A
- * box's figures also include the calls that are not drawn. `isChosen` tells whether the user chose the `group`.
+ * box's figures also include the calls that are not drawn. `isChosen` is false for a default `group`.
  */
 export function buildGraph(
   counted: Call[],

@@ -15,7 +15,7 @@ export const NO_REQUESTS: Figures = { requests: 0, rate: 0, client_errors: 0, se
 export const loadServices = (time: Time, filter: string, signal: AbortSignal, limitScan = true) =>
   getPage<ResponseOf<"services">>("/v1/services", time, filter, signal, { limit_scan: limitScan });
 
-/** The map's parameters for a service and its neighbors. They keep the filter, except for an earlier focus. */
+/** The map's parameters for a service and its neighbors. They keep the filter, but no earlier focus. */
 export const focusOn = (name: string, filter: string, earlier = "") => ({
   filter: withTerm(earlier ? withoutTerm(filter, term("service", earlier)) : filter, term("service", name)),
   focus: name,

@@ -24,7 +24,7 @@
     moment: `${span.start}`,
   });
 
-  /** The service's lines in this trace if there are any, otherwise whatever the instance logged at the time. */
+  /** The service's lines in this trace, or else whatever the instance logged at the time. */
   const logs = $derived.by(() => {
     if (found.data?.has_own_logs) return `${term("service", span.service)} ${term("trace", traceIdOf(span))}`;
     const place = ["pod", "host"].find(tag);

@@ -208,7 +208,7 @@ export function events({ hops }: Span): SpanEvent[] {
   });
 }
 
-/** The exceptions of a trace, each on the span that threw it. Those that it passes through record it again. */
+/** The exceptions of a trace, each on the span that threw it. Its ancestors may record it again. */
 export function thrown(spans: Span[]): { span: Span; title: string; stack: string }[] {
   const recorded = spans.flatMap((span) =>
     events(span)
