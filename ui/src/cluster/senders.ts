@@ -23,7 +23,7 @@ function agent({ url, grpc, needsToken }: Node): Sender {
     code: "apt install ./metaflow-agent_*_amd64.deb",
   };
   const token = {
-    text: "Create a token on a node, and copy the file to /etc/metaflow/ on that host, readable only by root.",
+    text: "Create a token on a node, and copy the file to /etc/metaflow/ on that host, for root only.",
     code: "(umask 077 && metaflow ctl token create --name agents --scope agent > agent.token)",
   };
   const point = {
