@@ -33,7 +33,8 @@
     if (!json.trim()) throw new ApiError("Choose a JSON file, or paste its text.", "");
     const { id: uid, others } = await change({ save: { json, dry_run: true } });
     const title = stored.data?.find((other) => other.uid === uid)?.title ?? uid;
-    const question = `Replace “${title}”, which has the same UID and was saved by ${others.map(describe).join(" and ")}?`;
+    const authors = others.map(describe).join(" and ");
+    const question = `Replace “${title}”, which has the same UID and was saved by ${authors}?`;
     if (others.length && !(await ask(question, "Replace"))) {
       throw new ApiError("Not imported. To keep both dashboards, give this one another uid.", "");
     }

@@ -139,7 +139,8 @@
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       // The position is in a file that the user has not seen.
-      failure = `${error.message.replace(/^line \d+, column \d+: /, "").replace(`rule ${name}: `, "")}. ${error.advice}`;
+      const reason = error.message.replace(/^line \d+, column \d+: /, "").replace(`rule ${name}: `, "");
+      failure = `${reason}. ${error.advice}`;
     } finally {
       isSaving = false;
     }

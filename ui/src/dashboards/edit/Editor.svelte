@@ -101,7 +101,8 @@
   }
 
   async function removeRow(index: number) {
-    const question = `Remove the row “${draft.sections[index]!.row!.title ?? ""}”? Its panels move to the one above.`;
+    const { title = "" } = draft.sections[index]!.row!;
+    const question = `Remove the row “${title}”? Its panels move to the one above.`;
     if (!(await ask(question, "Remove"))) return;
     for (const panel of draft.sections.splice(index, 1)[0]!.panels) append(draft.sections[index - 1]!, panel);
     layouts += 1;
