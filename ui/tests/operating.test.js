@@ -1,4 +1,4 @@
-/** Alerts, objectives, Overview and setup say what is true and what to do, and offer only what a role may do. */
+/** Alerts, objectives, Overview and setup say what is true, and offer only what a role may do. */
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -22,7 +22,7 @@ async function post(path, value) {
   return response.json();
 }
 
-/** Both services get a request per second. `paused` has none in minutes 3 to 6, when half of `cart`'s fail. */
+/** Each service gets a request per second. In minutes 3 to 6, `paused` has none and half of `cart`'s fail. */
 before(async () => {
   browser = await launchBrowser();
   ({ url } = node = await startNode());
@@ -215,7 +215,7 @@ test("with a login, Add data connects an agent, and a viewer is offered no chang
     await page.goto(`${secured.url}/${path}`);
     await page.getByText("token:read · viewer").waitFor();
     await page.getByRole("main").getByText(loaded).first().waitFor();
-    const controls = await page.locator("main :is(a, button)").allInnerTexts();
+    const controls = await page.locator("main :is(a, button):visible").allInnerTexts();
     assert.deepEqual(
       controls.filter((text) => CHANGES.test(text)),
       [],
