@@ -1,7 +1,5 @@
 <!-- Application shell: navigation, keyboard shortcuts and the login. -->
 <script lang="ts">
-  import { tick } from "svelte";
-
   import { pageAt } from "../shared/page/pages";
   import { view } from "../shared/state/view.svelte";
   import Help from "./Help.svelte";
@@ -20,14 +18,12 @@
   let search = $state<Search>();
   const dialogs = { help: () => help?.open(), search: () => search?.open() };
 
-  // On navigation, focus the heading so that screen readers announce the new page.
   let shown = view.page + view.subject;
   $effect(() => {
     const next = view.page + view.subject;
     if (next === shown) return;
     shown = next;
     restoreScroll(view.scrolled);
-    void tick().then(() => document.querySelector<HTMLElement>("h1")?.focus({ preventScroll: true }));
   });
 </script>
 

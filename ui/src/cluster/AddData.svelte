@@ -42,10 +42,9 @@
             <Health state="fine" words="Receiving" />
             <b>Data is arriving.</b>
             {#if agents}
-              <a href={view.link("/cluster/agents")} data-count={agents}>
-                {agents.toLocaleString("en")}
-                {agents > 1 ? "agents" : "agent"}
-              </a>
+              <!-- The list also has the agents that are not connected. -->
+              <span>{agents.toLocaleString("en")} {agents > 1 ? "agents are" : "agent is"} connected.</span>
+              <a href={view.link("/cluster/agents")}>Agents</a>
             {/if}
             {#each received as { name, page } (name)}<a href={view.link(page)}>{name}</a>{/each}
           {:else}

@@ -182,9 +182,9 @@
     <h3>Attributes</h3>
     {@render list(facts)}
   {/if}
-  <h3>Client: <a href={serviceLink(text(first, "auto_service_0"))}>{text(first, "auto_service_0")}</a></h3>
+  {@render side("Client", text(first, "auto_service_0"))}
   {@render list(end(0, text(first, "client_port")))}
-  <h3>Server: <a href={serviceLink(text(best, "auto_service_1"))}>{text(best, "auto_service_1")}</a></h3>
+  {@render side("Server", text(best, "auto_service_1"))}
   {@render list(end(1, text(first, "server_port")))}
   <h3>Observation points</h3>
   <dl>
@@ -202,6 +202,12 @@
     />
   </p>
 </div>
+
+{#snippet side(role: string, service: string)}
+  <h3>
+    {role}: {#if service}<a href={serviceLink(service)}>{service}</a>{:else}unknown{/if}
+  </h3>
+{/snippet}
 
 <style>
   .details {

@@ -55,6 +55,9 @@
     color: var(--quiet);
     text-align: center;
   }
+  .empty :global(p > a:not(.button)) {
+    text-decoration: underline;
+  }
   b {
     color: var(--text);
     font-weight: 600;

@@ -1,11 +1,24 @@
 <!-- Page header: the title and the controls that pages.ts lists for the page. -->
+<script lang="ts" module>
+  import { view } from "../state/view.svelte";
+
+  /** The page that the user knows to be on. */
+  let announced = view.page + view.subject;
+
+  /** After a navigation, moves the focus to the heading, so that screen readers announce the new page. */
+  function announce(heading: HTMLElement) {
+    const shown = view.page + view.subject;
+    if (shown !== announced) heading.focus({ preventScroll: true });
+    announced = shown;
+  }
+</script>
+
 <script lang="ts">
   import type { Snippet } from "svelte";
 
   import FilterBox from "../filter/FilterBox.svelte";
   import FilterChips from "../filter/FilterChips.svelte";
   import { DROPPED } from "../state/url";
-  import { view } from "../state/view.svelte";
   import Origin from "./Origin.svelte";
   import { pageAt } from "./pages";
   import TimePicker from "./TimePicker.svelte";
@@ -22,7 +35,7 @@
 <Origin />
 <div class="heading">
   <div class="title">
-    <h1 tabindex="-1">{title}</h1>
+    <h1 tabindex="-1" {@attach announce}>{title}</h1>
     {@render children?.()}
   </div>
   {#if hasFilter}<FilterBox {scope} />{/if}
