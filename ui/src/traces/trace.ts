@@ -210,8 +210,10 @@ export function events({ hops }: Span): SpanEvent[] {
 
 /** The exceptions of a trace, each on the span that threw it. Its ancestors may record it again. */
 export function thrown(spans: Span[]): { span: Span; title: string; stack: string }[] {
+  // A span's last exception comes first, because that is the one that ended it.
   const recorded = spans.flatMap((span) =>
     events(span)
+      .toReversed()
       .flatMap((event) => exceptionOf(event) ?? [])
       .map((one) => ({ ...one, span })),
   );
