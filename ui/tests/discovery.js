@@ -1,6 +1,6 @@
 /**
- * Reports pods to a node, as the agent that watches a Kubernetes cluster does. Agents that follow a capture run
- * no discovery. The messages are those of crates/wire/proto/metaflow.proto.
+ * Reports pods to a node, as the agent that watches a Kubernetes cluster does. Agents that follow a capture
+ * run no discovery. The messages are those of crates/wire/proto/metaflow.proto.
  */
 
 import { connect } from "node:http2";

@@ -1,6 +1,6 @@
 /**
- * Fills an empty node with the other seeds, and with a store whose pods run on three hosts in two regions. Real
- * agents report its traffic, which has known totals and an outage.
+ * Fills an empty node with the other seeds, and with a store whose pods run on three hosts in two regions.
+ * Real agents report its traffic, which has known totals and an outage.
  */
 
 import assert from "node:assert/strict";
@@ -10,13 +10,7 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 
-import {
-  gauge,
-  query as statement,
-  seed as seedDashboards,
-  SLOW_STATEMENT,
-  tagged,
-} from "./dashboards.seed.js";
+import { gauge, query as statement, seed as seedDashboards, tagged } from "./dashboards.seed.js";
 import { reportPods } from "./discovery.js";
 import { capture, connection, PROTOCOLS } from "./packets.js";
 import { recentStart, SECONDS, seed as seedSpans, send, service, times } from "./seed.js";
@@ -24,7 +18,7 @@ import { waitFor } from "./support.js";
 
 /** From this second of the data on, checkout fails every request. */
 export const OUTAGE_SECOND = 420;
-/** This long before the data, the slow statement ran once more. */
+/** This long before the data, one of its statements ran once more. */
 export const EARLIER_SECONDS = 1_200;
 
 const HOSTS = [
@@ -163,8 +157,8 @@ export async function seed(node) {
     ["Metrics", "metrics"],
     [[service("metaflow-agent"), usage(start * 1_000)]],
   );
-  const earlier = statement((start - EARLIER_SECONDS) * 1_000, 900, SLOW_STATEMENT);
-  await send(node.url, "/v1/traces", ["Spans", "spans"], [[service("reports"), [earlier]]]);
+  const earlier = statement((start - EARLIER_SECONDS) * 1_000, 2, "SELECT * FROM orders WHERE id = $1");
+  await send(node.url, "/v1/traces", ["Spans", "spans"], [[service("cart"), [earlier]]]);
   const totals = { checkout: 900, broker: 300, resolver: 120, orders: 3_000, cart: 600, "unit-499": 1 };
   await waitFor(async () => {
     const sql = `SELECT auto_service, Sum(request) FROM application WHERE time >= ${start}

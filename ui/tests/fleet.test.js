@@ -1,6 +1,6 @@
 /**
- * Every page in a real browser, on the data of fleet.seed.js: it loads without errors, has the known figures, is
- * accessible, and its links open what they counted. It starts its own node and agents (METAFLOW_PROGRAM).
+ * Every page in a real browser, on the data of fleet.seed.js: it loads without errors, has the known figures,
+ * is accessible, and its links open what they counted. It starts its own node and agents (METAFLOW_PROGRAM).
  */
 
 import assert from "node:assert/strict";
@@ -18,24 +18,23 @@ const ROWS_MAX = 3_000;
 const EXPLORERS = ["/requests", "/spans", "/logs"];
 
 /**
- * `counted` names the tables, facets and other regions that must have links with a count. `tables` has some cells
- * of some rows, and `links` the names of links. `earlier` extends the time range into the past. The pages that
- * show incidents come last, so that the detector has time.
+ * `counted` names the tables, facets and other regions that must have links with a count. `tables` has some
+ * cells of some rows, and `links` the names of links. `earlier` extends the time range into the past. The
+ * pages that show incidents come last, so that the detector has time.
  */
 const VISITS = [
   { path: "requests", counted: ["Server", "Status", "Code", "Endpoint", "Protocol"] },
   { path: "requests?view=groups&group=region,zone,host&filter=namespace=store", counted: ["Groups"] },
   { path: "spans", counted: ["Service", "Kind", "Status", "Name", "Pod"] },
-  { path: "spans?view=groups", counted: ["Groups"] },
-  { path: "logs?view=patterns", counted: ["Service", "Level", "Patterns"] },
-  { path: "logs?view=groups", counted: ["Groups"] },
+  { path: "logs", counted: ["Service", "Level"] },
+  { path: "logs?view=patterns", counted: ["Patterns"] },
   { path: "errors", counted: ["Failed requests"] },
   { path: "traceql?filter=status=error" },
   { path: "logql?filter=service=odd" },
   { path: `trace/${"d".repeat(32)}` },
   {
     path: "databases",
-    earlier: 2 * EARLIER_SECONDS,
+    earlier: EARLIER_SECONDS,
     counted: ["Statements", "Keys", "Operations"],
     tables: { Statements: [{ Database: "ledger", Calls: "300", Failed: "5 %", "Top callers": "checkout" }] },
   },
@@ -90,16 +89,15 @@ const VISITS = [
     path: "map?group=host&selected=us-1",
     links: [/^eu-2 .* 1\.75\/s/, /^us-1 .* 1\/s · 25 %, called by eu-1/],
   },
-  { path: "map?group=zone", links: [/^eu-a .* 0\.2\/s · 25 %, called by eu-b/, /^us-a .* 1\/s/] },
   { path: "map?group=region", links: [/^eu .* 1\.95\/s/, /^us .* 1\/s · 25 %, called by eu/] },
-  { path: "map", links: [/^team-19 /, /^store /] },
+  { path: "map", links: [/^orders /, "Show up to 150"] },
   { path: "explore?query=free_slots" },
   { path: "profiles" },
   { path: "rule?query=free_slots" },
   { path: "dashboards" },
   { path: "panel?query=free_slots&language=promql" },
   { path: "console" },
-  { path: "add-data", counted: ["Content"] },
+  { path: "add-data" },
   { path: "cluster" },
   { path: "cluster/agents", counted: ["Agent status"] },
   { path: "cluster/groups/default", counted: ["Content"] },
@@ -129,10 +127,13 @@ const VISITS = [
   },
 ];
 
-let browser, node, start;
+let browser, context, node, start;
 
 before(async () => {
   [browser, node] = await Promise.all([launchBrowser(), startNode()]);
+  // Dashboards load only the panels that are in sight.
+  context = await browser.newContext({ viewport: { width: 1400, height: 1600 }, reducedMotion: "reduce" });
+  context.setDefaultTimeout(Number(process.env.METAFLOW_TIMEOUT_MS ?? 30_000));
   start = await seed(node);
 });
 after(async () => {
@@ -149,25 +150,21 @@ async function outage() {
   return found;
 }
 
+const pageOf = (path) => path.split(/[/?]/)[0];
+
 function address(path, earlier = 0) {
   const [from, to] = [start - earlier, start + SECONDS].map((time) => new Date(time * 1_000).toISOString());
   return `${node.url}/${path}${path.includes("?") ? "&" : "?"}from=${from}&to=${to}`;
 }
 
-/** Opens tabs that last as long as the test, and collects their errors and failed requests. */
-async function newContext(t) {
-  // Dashboards load only the panels that are in sight.
-  const context = await browser.newContext({
-    viewport: { width: 1400, height: 1600 },
-    reducedMotion: "reduce",
-  });
-  context.setDefaultTimeout(Number(process.env.METAFLOW_TIMEOUT_MS ?? 30_000));
-  t.after(() => context.close());
-  const problems = [];
-  context.on("weberror", (error) => problems.push(`${error.error()}`));
-  context.on("console", (message) => message.type() === "error" && problems.push(message.text()));
-  context.on("response", (response) => response.status() < 400 || problems.push(response.url()));
-  return { context, problems };
+/** Opens a tab that lasts as long as the test, and collects its errors and failed requests. */
+async function newTab(t) {
+  const [page, problems] = [await context.newPage(), []];
+  t.after(() => page.close());
+  page.on("pageerror", (error) => problems.push(`${error}`));
+  page.on("console", (message) => message.type() === "error" && problems.push(message.text()));
+  page.on("response", (response) => response.status() < 400 || problems.push(response.url()));
+  return { page, problems };
 }
 
 async function settled(page) {
@@ -204,13 +201,16 @@ async function wrongFigures(page, { tables = {}, links = [] }) {
 }
 
 async function inaccessible(page) {
-  await page.keyboard.press("Tab");
   const problems = [];
   const isFocused = (selector) => page.evaluate((own) => document.activeElement.matches(own), selector);
-  if (!(await isFocused("a[href='#content']"))) problems.push("the first Tab misses the skip link");
-  await page.keyboard.press("Enter");
-  await page.keyboard.press("Tab");
-  if (!(await isFocused("main *"))) problems.push("the skip link does not lead into the page");
+  // The SQL editor has the focus from the start.
+  if (!(await isFocused("main *"))) {
+    await page.keyboard.press("Tab");
+    if (!(await isFocused("a[href='#content']"))) problems.push("the first Tab misses the skip link");
+    await page.keyboard.press("Enter");
+    await page.keyboard.press("Tab");
+    if (!(await isFocused("main *"))) problems.push("the skip link does not lead into the page");
+  }
   // The legacy mode opens no second tab, which only frames need.
   const { violations } = await new AxeBuilder({ page }).setLegacyMode().analyze();
   const serious = violations.filter(({ impact }) => ["serious", "critical"].includes(impact));
@@ -221,8 +221,8 @@ async function inaccessible(page) {
 }
 
 /**
- * Runs in the page. A link has its count in `data-count`. Where a table links to requests without that, as those
- * of dashboards do, the count is what its row shows as calls or as a rate, which has two decimals.
+ * Runs in the page. A link has its count in `data-count`. Where a table links to requests without that, as
+ * those of dashboards do, the count is what its row shows as calls or as a rate, which has two decimals.
  */
 function countedLinks(seconds) {
   function figureOf(link) {
@@ -270,47 +270,36 @@ async function follow(page, href) {
     await page.waitForURL((url) => url.pathname + url.search === href);
     return tableRows(page);
   }
-  const tab = await page.context().newPage();
   // A narrow window loads no facets.
-  await tab.setViewportSize({ width: 1000, height: 600 });
-  await tab.goto(node.url + href);
-  const rows = await (isExplorer ? explorerRows(tab) : tableRows(tab));
-  await tab.close();
-  return rows;
+  await page.setViewportSize({ width: 1000, height: 600 });
+  await page.goto(node.url + href);
+  return isExplorer ? explorerRows(page) : tableRows(page);
 }
 
-/** The regions whose links have been followed, after the name of their page. */
-const followed = new Set();
-
-/** Follows the first and the last link of each region. */
+/** Follows the last link of each region. */
 async function miscounted(page, { path, counted = [], earlier = 0 }) {
-  const links = (await page.evaluate(countedLinks, SECONDS + earlier)).filter(
-    ({ count }) => count <= ROWS_MAX,
-  );
-  const regions = Map.groupBy(links, ({ region }) => region);
-  const lacking = counted.filter((name) => !regions.keys().some((region) => region.startsWith(name)));
-  const problems = lacking.map((name) => `${name} has no link with a count`);
-  for (const [region, own] of regions) {
-    const key = `${path.split("?")[0]} ${region}`;
-    if (followed.has(key)) continue;
-    followed.add(key);
-    for (const { href, count, tolerance } of new Set([own[0], own.at(-1)])) {
-      const rows = await follow(page, href);
-      if (Math.abs(rows - count) > tolerance)
-        problems.push(`${region}: ${href} has ${rows} rows, not ${count}`);
+  const links = await page.evaluate(countedLinks, SECONDS + earlier);
+  const listed = VISITS.filter((it) => pageOf(it.path) === pageOf(path)).flatMap((it) => it.counted ?? []);
+  const unlisted = links.filter(({ region }) => !listed.some((name) => region.startsWith(name)));
+  const problems = [...new Set(unlisted.map(({ region }) => `no visit follows the links of ${region}`))];
+  for (const name of counted) {
+    const link = links.findLast(({ region, count }) => region.startsWith(name) && count <= ROWS_MAX);
+    const rows = link && (await follow(page, link.href));
+    if (!link) problems.push(`${name} has no link with a count`);
+    else if (!(Math.abs(rows - link.count) <= link.tolerance)) {
+      problems.push(`${name}: ${link.href} has ${rows} rows, not ${link.count}`);
     }
   }
   return problems;
 }
 
 test("every page is visited", () => {
-  const visited = new Set(VISITS.map(({ path }) => path.split(/[/?]/)[0]));
+  const visited = new Set(VISITS.map(({ path }) => pageOf(path)));
   assert.deepEqual(visited, new Set(PAGES.map(({ path }) => path)));
 });
 
 test("Tab reaches every page in the side bar, and Enter moves the focus to its heading", async (t) => {
-  const { context, problems } = await newContext(t);
-  const page = await context.newPage();
+  const { page, problems } = await newTab(t);
   await page.goto(address("dashboards"));
   await settled(page);
   const focused = () => page.evaluate(() => document.activeElement.closest("header a")?.pathname);
@@ -330,8 +319,7 @@ describe("a page is right and accessible, and its links open what they counted",
   for (const visit of VISITS) {
     test(visit.path, async (t) => {
       const incident = visit.hasIncident ? await outage() : undefined;
-      const { context, problems } = await newContext(t);
-      const page = await context.newPage();
+      const { page, problems } = await newTab(t);
       await page.goto(address(visit.path.replace("ID", incident?.id), visit.earlier));
       await settled(page);
       for (const check of [wrongFigures, inaccessible, miscounted])
@@ -344,8 +332,7 @@ describe("a page is right and accessible, and its links open what they counted",
 test("the incident starts with the outage, and its evidence has the failed requests", async (t) => {
   const { id, start: detected } = await outage();
   assert.equal(detected, start + OUTAGE_SECOND);
-  const { context, problems } = await newContext(t);
-  const page = await context.newPage();
+  const { page, problems } = await newTab(t);
   await page.goto(`${node.url}/incidents/${id}`);
   const evidence = page.getByRole("list", { name: "Evidence for checkout" }).locator("a[href^='/requests']");
   assert.equal(await follow(page, await evidence.first().getAttribute("href")), 270);

@@ -182,9 +182,9 @@
     <h3>Attributes</h3>
     {@render list(facts)}
   {/if}
-  {@render side("Client", text(first, "auto_service_0"))}
+  {@render party("Client", text(first, "auto_service_0"))}
   {@render list(end(0, text(first, "client_port")))}
-  {@render side("Server", text(best, "auto_service_1"))}
+  {@render party("Server", text(best, "auto_service_1"))}
   {@render list(end(1, text(first, "server_port")))}
   <h3>Observation points</h3>
   <dl>
@@ -203,7 +203,7 @@
   </p>
 </div>
 
-{#snippet side(role: string, service: string)}
+{#snippet party(role: string, service: string)}
   <h3>
     {role}: {#if service}<a href={serviceLink(service)}>{service}</a>{:else}unknown{/if}
   </h3>
