@@ -309,6 +309,6 @@ test("the keys of Redis are one pattern, which leads to its requests", async () 
     .first()
     .click();
   await page.waitForURL(/\/requests/);
-  assert.match(new URL(page.url()).searchParams.get("filter"), /resource~"GET cart:"/);
+  assert.match(new URL(page.url()).searchParams.get("filter"), /request_pattern="GET cart:\?"/);
   await page.getByText("GET cart:59").waitFor();
 });

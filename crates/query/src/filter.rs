@@ -205,6 +205,9 @@ impl Scope {
 
     /// The name that compares only what [`Self::field`] shows. In a term, `pod` also matches the client's.
     pub fn exact_name(self, name: &str) -> String {
+        if self == Self::Logs && name == "service" {
+            return tag_named(name).to_owned();
+        }
         let (filter, _) = Filter::parse_leniently(&format!("{name}~x"), self);
         if self != Self::Requests || !filter.lists_client_side() || filter.has_client_tag() {
             return name.to_owned();

@@ -39,7 +39,12 @@ pub fn translation(request: &ListRequest, now: u32) -> Result<Translation, Error
     let mut omitted = Vec::from_iter((!condition.is_empty()).then(|| condition.clone()));
     for term in filter.terms {
         match if is_log { log_condition(&term) } else { span_condition(&term) } {
-            Some(part) => parts.push(part),
+            Some(part) => {
+                if !is_log && term.any.iter().any(|comparison| comparison.side() == "_1") {
+                    omitted.push(format!("({} for calls that only their client reports)", term.text));
+                }
+                parts.push(part);
+            }
             None => omitted.push(term.text),
         }
     }
@@ -220,7 +225,8 @@ mod tests {
             r#"{ (resource.metaflow.service = "cart" && (kind = server || kind = consumer))"#,
             " && duration > 1000000us }"
         );
-        check("requests", "server=cart duration>1s", query, &[]);
+        let omitted = "(server=cart for calls that only their client reports)";
+        check("requests", "server=cart duration>1s", query, &[omitted]);
         check("spans", "attribute.n=7 status=timeout", r#"{ (.n = 7 || .n = "7") }"#, &["status=timeout"]);
         let query = "{ !(status = error || (status != ok && \
                      (span.http.response.status_code >= 400 || span.http.status_code >= 400))) }";

@@ -5,6 +5,11 @@ use super::{Comparison, Operator, Scope, Term};
 /// 0 is success in gRPC and DNS, but also the code of a request without a response.
 const HAS_CODE: &str = "(response_code != 0 OR response_status_str = 'normal')";
 
+/// The request's resource with `?` for each word that has a digit, as the Databases page groups keys.
+pub(super) const PATTERN_TAG: &str = "request_pattern";
+const PATTERN: &str =
+    "replaceRegexpAll(request_resource, '[0-9a-f]{8}-[0-9a-f-]{27}|[0-9A-Za-z]*[0-9][0-9A-Za-z]*', '?')";
+
 /// Tags of requests that have another name in `spans`.
 const SPAN_TAGS: [(&str, &str); 5] = [
     ("response_duration", "duration"),
@@ -32,7 +37,11 @@ pub fn quoted(text: &str) -> String {
 
 /// The SQL for a name that passes [`super::syntax::is_tag`].
 pub fn identifier(tag: &str) -> String {
-    if tag.contains('.') { format!("`{tag}`") } else { tag.to_owned() }
+    match tag {
+        PATTERN_TAG => PATTERN.to_owned(),
+        _ if tag.contains('.') => format!("`{tag}`"),
+        _ => tag.to_owned(),
+    }
 }
 
 pub(super) fn span_tag(tag: &str) -> &str {

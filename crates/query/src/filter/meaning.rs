@@ -7,6 +7,7 @@ use metaflow_schema::{
 
 use super::{
     Comparison, Operator, Scope, Term,
+    condition::PATTERN_TAG,
     syntax::{MISTYPED_STARTS, SIGNS, Written},
 };
 use crate::{error::nearest, sql::deepflow::is_column};
@@ -115,7 +116,11 @@ pub(super) fn resolve(written: &Written<'_>, scope: Scope) -> Result<Term, Strin
         } else if is_exact && L7Protocol::ALL.iter().any(|protocol| protocol.name() == value.as_str()) {
             term.add(tag, Operator::Is, value);
         } else {
-            term.compare(tag, operator, value, scope)?;
+            term.compare(tag, operator, value)?;
+            // Senders of logs have their own name for the service.
+            if (written.tag, operator, scope) == ("service", Operator::Equal, Scope::Logs) {
+                term.add("app_service", operator, value);
+            }
         }
     }
     Ok(term)
@@ -124,7 +129,7 @@ pub(super) fn resolve(written: &Written<'_>, scope: Scope) -> Result<Term, Strin
 /// A name that no table has is a typo, or text such as `user=alice` from a log line.
 fn check_name(tag: &str) -> Result<(), String> {
     let tables = || TABLES.into_iter().filter_map(catalog::family);
-    if tables().any(|table| is_column(table, tag)) {
+    if tag == PATTERN_TAG || tables().any(|table| is_column(table, tag)) {
         return Ok(());
     }
     let mut names = Vec::from_iter(ALIASES.map(|(alias, _)| alias));
@@ -196,7 +201,7 @@ impl Term {
         }
     }
 
-    fn compare(&mut self, tag: &str, operator: Operator, value: &str, scope: Scope) -> Result<(), String> {
+    fn compare(&mut self, tag: &str, operator: Operator, value: &str) -> Result<(), String> {
         let name = value.to_lowercase();
         let class = name.strip_suffix("xx").filter(|digit| digit.len() == 1 && digit.parse::<u8>().is_ok());
         let is_number = name.parse::<i64>().is_ok();
@@ -224,7 +229,7 @@ impl Term {
             ("response_status_str", Operator::Equal, _)
                 if class.is_some() || is_number && name.len() == 3 =>
             {
-                self.compare("response_code", operator, &name, scope)?;
+                self.compare("response_code", operator, &name)?;
             }
             ("response_status_str", Operator::Equal, _) => {
                 let statuses = statuses(&name.replace(['_', '-'], " "))?;
@@ -232,11 +237,6 @@ impl Term {
             }
             ("l7_protocol_str", Operator::Equal, _) => self.add(tag, Operator::StartsWith, value),
             ("request_type", Operator::Equal, _) => self.add(tag, Operator::Is, value),
-            // Senders of logs have their own name for the service.
-            ("auto_service", Operator::Equal, _) if scope == Scope::Logs => {
-                self.add(tag, operator, value);
-                self.add("app_service", operator, value);
-            }
             _ => self.add(tag, operator, value),
         }
         Ok(())

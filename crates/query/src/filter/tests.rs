@@ -175,6 +175,9 @@ fn a_field_of_requests_is_compared_on_the_side_that_is_shown() {
     let exact = ["server", "az_1", "k8s.label.app_1", "client", "pod_1", "code", "attribute.a"];
     assert_eq!(names.map(|name| Requests.exact_name(name)), exact);
     assert_eq!(names.map(|name| Spans.exact_name(name)), names);
+    let on_logs = |name: &str| Filter::parse(&format!("{name}=a"), Logs).unwrap().conditions();
+    assert_eq!(on_logs("service"), ["(auto_service = 'a' OR app_service = 'a')"]);
+    assert_eq!(on_logs(&Logs.exact_name("service")), ["auto_service = 'a'"]);
 }
 
 #[test]
