@@ -30,7 +30,7 @@ const gauge = (name, labels, valueAt) => ({
   },
 });
 
-/** Each minute has 6 requests of 5 ms and 6 Redis commands. The region us is down from the fifth minute on. */
+/** Each minute has 6 requests of 5 ms and 6 Redis commands. From the fifth on, the region us is down. */
 before(async () => {
   browser = await launchBrowser();
   ({ url } = node = await startNode());
