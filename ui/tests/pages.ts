@@ -94,6 +94,12 @@ const STEPS = [15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 10_800, 21_6
 
 const { signal } = new AbortController();
 const now = () => Math.floor(Date.now() / 1_000);
+/** Each viewer of a service's page asks for its changes once a minute. */
+const minutes = new Set<string>();
+function isNewMinute(viewer: string): boolean {
+  const key = `${viewer} ${Math.floor(now() / 60)}`;
+  return !minutes.has(key) && Boolean(minutes.add(key));
+}
 const rangeOf = ({ last }: Time) => ({ from: now() - last, to: now() });
 
 /** Fails if a page that should show something is empty. */
@@ -160,7 +166,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
       filled(service.loadTags(name, time, "", signal), ({ tags }) => tags),
       ...tabs[tab](),
       diagnose(time, signal, name),
-      changes(name, time, now(), `${Date.now()}`),
+      isNewMinute(`${name} ${tab} ${time.last}`) && changes(name, time, now(), Date.now()),
     ];
   };
   return {

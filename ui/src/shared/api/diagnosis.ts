@@ -67,9 +67,12 @@ export async function healthForMap(time: Time, filter: string, signal: AbortSign
 
 let latest: { key: string; changes: Promise<Schema["ServiceChanges"]> } | undefined;
 
-/** The changes of a service. The charts of a page share one request for each `version`. */
-export function changes(service: string, time: Time, now: number, version: string) {
-  const key = JSON.stringify([service, time, version]);
+/**
+ * The changes of a service. They cost as much as the rest of its page, so its charts share one request per
+ * minute, and one for each of the user's `refreshes`.
+ */
+export function changes(service: string, time: Time, now: number, refreshes = 0) {
+  const key = JSON.stringify([service, time, Math.floor(now / 60), refreshes]);
   if (latest?.key !== key) {
     const { from, to } = "last" in time ? { from: now - time.last, to: now } : time;
     const parameters = new URLSearchParams({
@@ -77,10 +80,9 @@ export function changes(service: string, time: Time, now: number, version: strin
       from: `${Math.max(Math.floor(from), 0)}`,
       to: `${Math.ceil(to)}`,
     });
-    latest = {
-      key,
-      changes: get<Schema["ServiceChanges"]>(`/v1/changes?${parameters}`),
-    };
+    const request = { key, changes: get<Schema["ServiceChanges"]>(`/v1/changes?${parameters}`) };
+    request.changes.catch(() => (request.key = ""));
+    latest = request;
   }
   return latest.changes;
 }

@@ -26,9 +26,7 @@
   /** Room for one name, in pixels. */
   const NAME_WIDTH = 76;
 
-  const found = createResource(() =>
-    changes(service, view.time, clock.now(), `${clock.tick} ${clock.refreshes}`),
-  );
+  const found = createResource(() => changes(service, view.time, clock.now(), clock.refreshes));
   let width = $state(0);
 
   const x = ({ time }: Change) => ((time - range.from) / (range.to - range.from)) * width;
