@@ -329,12 +329,13 @@ describe("a page is right and accessible, and its links open what they counted",
   }
 });
 
-test("the incident starts with the outage, and its evidence has the failed requests", async (t) => {
+test("the incident starts with the outage, and its evidence leads to the service", async (t) => {
   const { id, start: detected } = await outage();
   assert.equal(detected, start + OUTAGE_SECOND);
   const { page, problems } = await newTab(t);
   await page.goto(`${node.url}/incidents/${id}`);
-  const evidence = page.getByRole("list", { name: "Evidence for checkout" }).locator("a[href^='/requests']");
-  assert.equal(await follow(page, await evidence.first().getAttribute("href")), 270);
+  const evidence = page.getByRole("list", { name: "Evidence for checkout" });
+  await evidence.getByRole("link", { name: "checkout: 100% of requests fail" }).click();
+  await page.getByRole("heading", { level: 1, name: "checkout" }).waitFor();
   assert.deepEqual(problems, []);
 });
