@@ -150,7 +150,10 @@ test("a draft survives another draft, a new panel, Escape and a reload", async (
   await page.reload();
   assert.equal(await form.getByLabel("Query", { exact: true }).inputValue(), "alive");
   await page.keyboard.press("Escape");
-  await answer("Discard what you entered", "Cancel");
+  const question = page.getByRole("dialog", { name: "Discard what you entered" });
+  await question.waitFor();
+  await page.keyboard.press("Escape");
+  await question.waitFor({ state: "detached" });
   await button("Apply").click();
   await panel("Typed").waitFor();
   await button("Discard").click();

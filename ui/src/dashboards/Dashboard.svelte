@@ -108,6 +108,16 @@
       </Frame>
       <footer class="quiet">
         {#if model.description}<p>{model.description}</p>{/if}
+        {#if stored && model.time}
+          {const { from, to } = $derived(model.time)}
+          {const last = $derived(to === "now" ? /^now-(\d+[smhd])$/.exec(from)?.[1] : undefined)}
+          <p>
+            The page's time range applies instead of the file's, {from} to {to}.
+            {#if last}<a href={view.linkHere({ last, from: undefined, to: undefined })}>
+                Show the last {last}
+              </a>{/if}
+          </p>
+        {/if}
         {#if stored?.ignored.length}
           <details>
             <summary>Parts of this dashboard are ignored</summary>

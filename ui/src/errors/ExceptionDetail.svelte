@@ -44,6 +44,7 @@
           <Copy forms={[{ name: "text", text: () => chosen?.stack ?? "" }]} />
         </div>
         <ul aria-label="Latest occurrences">
+          <li class="quiet">The latest {rows.length > 1 ? rows.length : "one"}</li>
           {#each rows as row, at (at)}
             {const time = $derived(row.time)}
             <li class={{ chosen: row === chosen }}>

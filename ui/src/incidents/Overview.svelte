@@ -3,7 +3,7 @@
   import { CONDITIONS } from "../shared/api/conditions";
   import { createResource } from "../shared/api/resource.svelte";
   import Table from "../shared/controls/Table.svelte";
-  import { dateTime, percent } from "../shared/format";
+  import { DASH, dateTime, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -34,6 +34,8 @@
     return { range, rows, listed, unchecked, notes: [...services.notes, ...all.notes] };
   });
 
+  const isChecked = (active: Range[], unchecked: Range[]) =>
+    active.some(({ from, to }) => !unchecked.some((gap) => gap.from <= from && to <= gap.to));
   const at = (seconds: number) => dateTime(seconds, preferences.zone);
 </script>
 
@@ -105,7 +107,9 @@
                   {/each}
                 </div>
               </td>
-              <td class="number roomy">{unhealthy ? percent(unhealthy) : "0"}</td>
+              <td class="number roomy">
+                {unhealthy ? percent(unhealthy) : isChecked(active, unchecked) ? "0" : DASH}
+              </td>
             {/snippet}
           </Table>
           <p class="legend quiet">

@@ -4,7 +4,7 @@
 
   import { ApiError, post } from "../../shared/api/client";
   import { unitOf } from "../../shared/api/prometheus";
-  import { createResource } from "../../shared/api/resource.svelte";
+  import { createResource, type Resource } from "../../shared/api/resource.svelte";
   import { session } from "../../shared/api/session.svelte";
   import ChartPanel from "../../shared/charts/ChartPanel.svelte";
   import { LANGUAGES } from "../../shared/charts/query";
@@ -15,7 +15,7 @@
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { alerting, type Rule } from "../alerts";
-  import { alertsOf, preview, previewed } from "./preview";
+  import { alertsOf, preview, previewed, type Preview } from "./preview";
   import {
     conditionOf,
     fileOf,
@@ -67,10 +67,14 @@
   } as Condition);
   /** As text, so that an equal condition starts no new preview. */
   const asked = $derived(JSON.stringify(previewed(complete)));
-  const found = createResource(
+  let shown = "";
+  const found: Resource<Preview | undefined> = createResource(
     async (signal) => {
       const wanted = JSON.parse(asked) as Condition;
       if (!wanted.query.trim()) return undefined;
+      // That of another query must not pass for an earlier state of this one.
+      if (asked !== shown) found.data = undefined;
+      shown = asked;
       return preview(wanted, timing, clock.range(view.time), clock.now(), signal);
     },
     { live: false },
@@ -149,7 +153,7 @@
 
 <div class="columns">
   <div>
-    <form onsubmit={submit}>
+    <form onsubmit={submit} oninput={() => (failure = "")}>
       <label>
         Language
         <select bind:value={condition.language}>

@@ -178,6 +178,7 @@ export interface Model {
   uid?: string;
   title: string;
   description?: string;
+  time?: { from: string; to: string };
   refresh?: string | boolean;
   panels?: Panel[];
   templating?: { list?: Variable[] };

@@ -183,10 +183,9 @@ export async function bindAll(
       signal?.throwIfAborted();
       // Other errors are those of its regular expression.
       const { advice = "", status = 400 } = error as Partial<ApiError>;
-      return {
-        values: [],
-        failure: { message: `Variable $${variable.name}: ${error.message}`, advice, status },
-      };
+      // A position would be one in a part of its query.
+      const message = `Variable $${variable.name}: ${error.message.replace(/\b\d+:\d+: /, "")}`;
+      return { values: [], failure: { message, advice: advice || `Check ${queryOf(variable)}`, status } };
     };
     const choice = choices.get(variable.name) ?? { values: [] };
     bindings.set(variable.name, await bind(variable, choice, { ...context, bindings }, signal).catch(failed));

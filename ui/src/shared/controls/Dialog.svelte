@@ -22,7 +22,19 @@
   let result = $state.raw<string[]>();
   let isDone = false;
   let dialog: HTMLDialogElement;
-  $effect(() => dialog.showModal());
+  let cancel: HTMLButtonElement;
+  $effect(() => {
+    dialog.showModal();
+    // Enter must not confirm a question that the user did not expect.
+    if (!children) cancel.focus();
+  });
+
+  /** A browser may close a question and the dialog below it with one Escape, which would ask it again. */
+  function pressed(event: KeyboardEvent) {
+    if (event.key !== "Escape" || children) return;
+    event.preventDefault();
+    dialog.close();
+  }
 
   async function submitted(event: SubmitEvent & { currentTarget: HTMLFormElement }) {
     event.preventDefault();
@@ -50,14 +62,16 @@
   }
 </script>
 
-<dialog bind:this={dialog} class={{ isWide }} aria-label={title} onclose={closed}>
+<dialog bind:this={dialog} class={{ isWide }} aria-label={title} onclose={closed} onkeydown={pressed}>
   <form onsubmit={submitted}>
     <h2>{title}</h2>
     {#if result}<pre role="status">{result.join("\n")}</pre>{:else}{@render children?.()}{/if}
     {#if failure}<p class="bad" role="alert">{failure}</p>{/if}
     <div class="buttons">
       {#if !result}<button class="main" disabled={isLoading}>{name}</button>{/if}
-      <button type="button" onclick={() => dialog.close()}>{result ? "Close" : "Cancel"}</button>
+      <button type="button" bind:this={cancel} onclick={() => dialog.close()}>
+        {result ? "Close" : "Cancel"}
+      </button>
     </div>
   </form>
 </dialog>
