@@ -276,7 +276,7 @@ test("define an SLO, and see its error budget", async () => {
   await row(/^orders 90 % within 512 ms .* 120 of 3(\.0+)? k 60 %/).waitFor();
   await click(link("90 % within 512 ms"));
   await click(page.getByRole("button", { name: "Remove" }));
-  await click(button("Remove", page.getByRole("dialog")));
+  await click(page.getByRole("dialog").getByRole("button", { name: "Remove" }));
   await row(/^orders 99 %/).waitFor();
   assert.equal(await row(/within/).count(), 0);
 });
