@@ -143,7 +143,7 @@ fn an_invalid_term_has_a_message_and_a_position() {
         (Logs, "client=a", "does not apply to logs"),
         (Logs, "level>fatal", "there is no such level"),
         (Logs, "customer=alice3", "there is no such tag; quote it to search for it"),
-        (Spans, "endpiont=/", "there is no such tag (did you mean endpoint?); quote it to search for it"),
+        (Spans, "endpoinx=/", "there is no such tag (did you mean endpoint?); quote it to search for it"),
         (Live, "host=web-1", "live requests lack this tag"),
     ] {
         let filter = format!("🛒  {text} b");
