@@ -4,7 +4,7 @@
 
 EXEMPT_LIST=$ROOT/tools/lint/exempt.txt
 # Pinned, so that the list can only shrink.
-EXEMPT_COUNT=428
+EXEMPT_COUNT=427
 
 PYTHON_FILES='\.pyi?$'
 SCRIPT_FILES='\.([cm]?[jt]s|[jt]sx)$'

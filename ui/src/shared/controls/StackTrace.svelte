@@ -18,7 +18,7 @@
   });
 </script>
 
-<pre>{#each lines as { line, isLibrary }, at (at)}<span class={{ quiet: isLibrary }}>{line}{"\n"}</span
+<pre>{#each lines as { line, isLibrary }, at (at)}<span class={{ quiet: isLibrary }}>{`${line}\n`}</span
     >{/each}</pre>
 
 <style>
