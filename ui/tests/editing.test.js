@@ -315,3 +315,64 @@ test("the keys of Redis are one pattern, which leads to its requests", async () 
   assert.match(new URL(page.url()).searchParams.get("filter"), /request_pattern="GET cart:\?"/);
   await page.getByText("GET cart:59").waitFor();
 });
+
+test("an import in the UI has repeated rows, annotations from logs and SQL, and named states", async () => {
+  const [loki, metaflow] = [{ type: "loki" }, { type: "metaflow-datasource" }];
+  const releases = [[service("deployer"), [line((start + 120) * 1_000, "released v2")]]];
+  await send(url, "/v1/logs", ["Logs", "logRecords"], releases);
+  const logged = "FROM logs WHERE $__timeFilter AND auto_service = 'deployer'";
+  const count = { sql: `SELECT count() ${logged.replace("$__timeFilter AND", "")}` };
+  await waitFor(async () => (await post("/v1/query/", count)).result.values[0][0] === 1);
+  const states = `SELECT time(time, 60) AS t, if(t < ${start + 300}, 'early', 'late') AS phase FROM application
+    WHERE $__timeFilter AND auto_service = 'orders' GROUP BY t ORDER BY t`;
+  const json = JSON.stringify({
+    uid: "rows",
+    title: "Rows",
+    time: { from: "now-30m", to: "now" },
+    templating: { list: [{ name: "region", type: "custom", query: "eu,us", multi: true, includeAll: true }] },
+    annotations: {
+      list: [
+        { name: "Lines", enable: true, datasource: loki, expr: '{service_name="deployer"}' },
+        { name: "Rows", enable: true, datasource: metaflow, target: { sql: `SELECT time, body ${logged}` } },
+      ],
+    },
+    panels: [
+      { type: "state-timeline", title: "Phases", datasource: metaflow, targets: [{ sql: states }] },
+      { type: "row", title: "In $region", repeat: "region", gridPos: { y: 8 } },
+      { type: "timeseries", title: "Heap of $region", gridPos: { y: 9 }, targets: [{ expr: "heap" }] },
+    ],
+  });
+  const form = page.getByRole("dialog", { name: "Import a Grafana dashboard" });
+  const submit = async (text) => {
+    await open("/dashboards");
+    await button("Import").click();
+    await form.getByLabel("Or its text").fill(text);
+    await button("Import", form).click();
+  };
+  await submit("");
+  await form.getByText("Choose a JSON file").waitFor();
+  await submit(json);
+  await form.getByText("Nothing is ignored").waitFor();
+  await submit(json);
+  await answer("Replace “Rows”", "Cancel");
+  await form.getByText("Not imported").waitFor();
+
+  await open("/dashboards/rows?var-region=eu%0Aus");
+  await page.getByRole("img", { name: /early for 5 min, late for 5 min/ }).waitFor();
+  for (const region of ["eu", "us"]) {
+    await page.getByText(`In ${region}`).waitFor();
+    await panel(`Heap of ${region}`).scrollIntoViewIfNeeded();
+    await panel(`Heap of ${region}`).getByTitle("released v2").nth(1).waitFor({ state: "attached" });
+  }
+  await link("Show the last 30m").waitFor();
+
+  await button("Edit").click();
+  await button("Title and variables").click();
+  await page.getByRole("textbox", { name: "Default" }).fill("us");
+  await button("Remove", page.getByRole("group", { name: "Variable 1" })).click();
+  await answer("Remove the variable $region", "Cancel");
+  await button("Apply").click();
+  await button("Save").click();
+  await button("Edit").waitFor();
+  assert.equal(`${(await stored("rows")).templating.list[0].current.value}`, "us");
+});
